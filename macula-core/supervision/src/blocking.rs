@@ -101,6 +101,18 @@ pub(super) fn current_actor() -> Option<u64> {
     ACTIVITY.try_with(|thread| thread.actor.load(Relaxed)).ok().filter(|pid| *pid != NO_ACTOR)
 }
 
+/// Returns the time for which an actor has blocked its thread, as far as a [`BlockingDetector`] has seen it.
+pub(super) fn blocked_for(pid: u64) -> Duration {
+    let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
+    let Some(thread) = threads.iter().find(|thread| thread.actor.load(Relaxed) == pid) else {
+        return Duration::ZERO;
+    };
+
+    let sampled = thread.sampled.lock();
+    let poll = sampled.as_ref().filter(|poll| poll.number == thread.polls.load(Relaxed));
+    SAMPLE_INTERVAL * poll.map_or(0, |poll| poll.intervals)
+}
+
 /// Runs a function that may block its thread without a report, as the job `name`.
 pub(super) fn as_blocking_job<T>(name: &Arc<str>, function: impl FnOnce() -> T) -> T {
     let _job = JobPoll(ACTIVITY.with(|thread| {

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -199,22 +200,23 @@ pub(super) struct RunningChild {
 }
 
 impl RunningChild {
-    pub(super) fn stop(&self) {
-        match &self.inputs {
-            Some(inputs) => inputs.push_unbounded(Input::Stop(ExitReason::Shutdown)),
-            None => self.cell.stop(Some("shutdown".to_owned())),
+    /// Stops the child. A worker has `finish_within` for the work that it has accepted.
+    pub(super) fn stop(&self, finish_within: Duration) {
+        if let Some(inputs) = &self.inputs {
+            return inputs.push_unbounded(Input::Stop(ExitReason::Shutdown));
+        }
+        let guard = self.guard.upgrade();
+        if !guard.is_some_and(|guard| guard.end.child().stop_gracefully(finish_within)) {
+            self.cell.stop(Some("shutdown".to_owned()));
         }
     }
 
     /// Kills the child. Without a `reason`, the exit reason is the kill.
     pub(super) fn kill(&self, reason: Option<ExitReason>) {
-        if let Some(guard) = self.guard.upgrade() {
-            if let Some(reason) = reason {
-                guard.end.record(reason);
-            }
-            guard.note_last_links();
+        match self.guard.upgrade() {
+            Some(guard) => guard.kill_actor(reason),
+            None => self.cell.kill(),
         }
-        self.cell.kill();
     }
 }
 

@@ -12,6 +12,7 @@ use crate::clock::{Clock, TokioClock, millis};
 use crate::path::Path;
 use crate::random::SeededRng;
 use crate::stopping::{DrainHold, DrainSignal};
+use crate::wake_up::WakeUpSources;
 
 use super::event::{CrashReport, DeadLetterReason, Event, TreeEventKind};
 use super::exit::ExitReason;
@@ -53,6 +54,7 @@ pub(super) struct SharedTreeContext {
     pub(super) id: u64,
     pub(super) environment: TreeEnvironment,
     pub(super) stop_reasons: StopReasonMonitor,
+    pub(super) wake_ups: Arc<WakeUpSources>,
     /// `None` after the end of the tree, which closes all receivers.
     events: RwLock<Option<broadcast::Sender<Event>>>,
     pub(super) overrides: RwLock<Arc<Overrides>>,
@@ -60,7 +62,7 @@ pub(super) struct SharedTreeContext {
     supervisors: Mutex<BTreeMap<Path, Arc<SupervisorRecord>>>,
     /// True once all children of the root have started.
     is_started: AtomicBool,
-    /// True once the creator of the tree has requested its stop.
+    /// True once the creator of the tree has requested its stop, or the tree has ended.
     is_stopping: AtomicBool,
 }
 
@@ -75,6 +77,7 @@ impl Debug for SharedTreeContext {
 impl Drop for SharedTreeContext {
     fn drop(&mut self) {
         self.stop_reasons.stop();
+        self.wake_ups.stop();
     }
 }
 
@@ -83,7 +86,10 @@ impl SharedTreeContext {
         options: TreeOptions,
         environment: TreeEnvironment,
     ) -> Result<Arc<Self>, ExitReason> {
+        let wake_ups =
+            WakeUpSources::start().await.map_err(|error| ExitReason::from_error(&error))?;
         Ok(Arc::new(Self {
+            wake_ups: Arc::new(wake_ups),
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             environment,
             stop_reasons: StopReasonMonitor::start().await?,
@@ -115,24 +121,46 @@ impl SharedTreeContext {
         self.is_workload(path).then(|| self.environment.drain.hold(path.as_str()))
     }
 
-    /// Logs messages that were accepted and never handled. Those of a node's own actors are only events.
-    pub(super) fn log_dead_letters(&self, path: &Path, count: u64, reason: DeadLetterReason) {
-        if self.environment.workload.is_some() && !self.is_workload(path) {
+    pub(super) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Returns false for the actors of a node's lower tiers.
+    pub(super) fn is_of_program(&self, path: &Path) -> bool {
+        self.environment.workload.is_none() || self.is_workload(path)
+    }
+
+    /// Logs the messages that are left at the end of an actor. Those of a node's own actors are only events.
+    pub(super) fn log_dead_letters(&self, path: &Path, count: u64) {
+        if !self.is_of_program(path) {
+            return;
+        }
+
+        if self.is_stopping() {
+            tracing::warn!(%path, count, "dropped queued messages of an actor at the stop");
+        } else {
+            tracing::warn!(
+                %path,
+                count,
+                "dropped queued messages of an actor that has ended; `WhileRestarting::Stash` keeps those of handles over a restart"
+            );
+        }
+    }
+
+    /// Logs the first of the messages that are dropped one by one.
+    pub(super) fn log_first_dead_letter(&self, path: &Path, reason: DeadLetterReason) {
+        if !self.is_of_program(path) {
             return;
         }
 
         match reason {
             DeadLetterReason::Overflow => tracing::warn!(
                 %path,
-                "dropped the oldest message of a full mailbox; further ones of this incarnation are only counted"
+                "dropped a message of a full mailbox; further ones of this incarnation are only counted"
             ),
-            DeadLetterReason::Ended if self.is_stopping.load(Ordering::Relaxed) => {
-                tracing::warn!(%path, count, "dropped queued messages of an actor at the stop");
-            }
             DeadLetterReason::Ended => tracing::warn!(
                 %path,
-                count,
-                "dropped queued messages of an actor that has ended; `WhileRestarting::Stash` keeps them over a restart"
+                "dropped a message to an actor that is not running; further ones are only counted until its next start"
             ),
         }
     }
@@ -198,6 +226,7 @@ impl SharedTreeContext {
     /// Releases everything after the end of the root.
     pub(super) fn close(&self) {
         self.stop_reasons.stop();
+        self.wake_ups.stop();
         *self.events.write() = None;
 
         let supervisors = std::mem::take(&mut *self.supervisors.lock());

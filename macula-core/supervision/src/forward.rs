@@ -1,18 +1,20 @@
 //! Results of futures and items of sequences, as messages of an actor.
 
+use std::any::Any;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use ractor::{ActorCell, ActorRef};
+use ractor::{ActorCell, ActorRef, MessagingErr};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 
 use crate::blocking::as_actor;
+use crate::event::DeadLetterReason;
 use crate::guard::{ExitGuard, LinkedTaskGuard};
-use crate::worker::{send_and_wait, watched};
+use crate::worker::{WorkerRecord, watched};
 
 /// Methods that turn the results of calls and the items of sequences into messages of an actor.
 ///
@@ -48,6 +50,8 @@ use crate::worker::{send_and_wait, watched};
 /// On a node, the two traits and `ractor` are in `macula_workload::prelude`.
 pub trait ActorRefExt<M>: sealed::Sealed {
     /// Runs a future, and sends its output to the actor. `message` converts the output.
+    ///
+    /// A graceful stop waits for the future, for at most half of the worker's `shutdown` limit.
     ///
     /// The returned handle cancels the future. Dropping the handle has no effect.
     ///
@@ -93,7 +97,7 @@ impl<M: Send + 'static> ActorRefExt<M> for ActorRef<M> {
     where
         F: IntoFuture<IntoFuture: Send + 'static>,
     {
-        deliver(self, future.into_future().map(message).into_stream().boxed())
+        pipe(self, future.into_future().map(message).boxed())
     }
 
     fn forward<S>(
@@ -104,28 +108,70 @@ impl<M: Send + 'static> ActorRefExt<M> for ActorRef<M> {
     where
         S: Stream + Send + 'static,
     {
-        deliver(self, items.map(message).boxed())
+        forward(self, items.map(message).boxed())
     }
 }
 
-fn deliver<M: Send + 'static>(
+fn pipe<M: Send + 'static>(actor: &ActorRef<M>, message: BoxFuture<'static, M>) -> AbortHandle {
+    let guard = ExitGuard::of(actor.get_id().pid());
+    let record = guard.as_deref().and_then(record_of::<M>);
+    let hold = record.as_ref().map(WorkerRecord::hold_stop);
+
+    let receiver = actor.clone();
+    let work = async move {
+        if let Err(MessagingErr::SendErr(message)) = receiver.send_message(message.await)
+            && let Some(record) = record
+        {
+            record.discard_one(message, DeadLetterReason::Ended);
+        }
+        drop(hold);
+    };
+    spawn_for(actor.get_cell(), guard, Box::pin(work))
+}
+
+fn forward<M: Send + 'static>(
     actor: &ActorRef<M>,
     mut messages: BoxStream<'static, M>,
 ) -> AbortHandle {
     let guard = ExitGuard::of(actor.get_id().pid());
-    let receiver = actor.clone();
-    let record = guard.as_ref().map(|guard| guard.end.child());
-    let sending = async move {
-        while let Some(message) = messages.next().await {
-            if !send_and_wait(record.as_deref(), &receiver, message).await {
-                return;
+    let work = match guard.as_deref().and_then(record_of) {
+        Some(record) => forward_to_worker(record, messages).boxed(),
+        None => {
+            let actor = actor.clone();
+            async move {
+                while let Some(m) = messages.next().await {
+                    actor.cast(m).ok();
+                }
             }
+            .boxed()
         }
     };
+    spawn_for(actor.get_cell(), guard, work)
+}
 
-    // An actor without a guard may be linked below a supervised one, whose end waits for this task.
-    let _linked = guard.is_none().then(|| LinkedTaskGuard::new(actor.get_id()));
-    spawn_for(actor.get_cell(), ActorTask { work: Box::pin(sending), guard, _linked })
+async fn forward_to_worker<M>(record: Arc<WorkerRecord<M>>, mut messages: BoxStream<'static, M>) {
+    let mut hold = None;
+    loop {
+        // The next read acknowledges an item of a subscription. So a stop waits until the sequence has nothing ready.
+        let next = std::future::poll_fn(|context| {
+            let next = messages.poll_next_unpin(context);
+            if next.is_pending() {
+                hold = None;
+            }
+            next
+        });
+        let Some(message) = next.await else { return };
+
+        hold.get_or_insert_with(|| record.hold_stop());
+        if record.send_item(message).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn record_of<M: Send + 'static>(guard: &ExitGuard) -> Option<Arc<WorkerRecord<M>>> {
+    let record: Arc<dyn Any + Send + Sync> = guard.end.child();
+    record.downcast().ok()
 }
 
 /// Work that belongs to an incarnation. Fields drop in order, so the incarnation ends after the work.
@@ -135,7 +181,15 @@ struct ActorTask {
     _linked: Option<LinkedTaskGuard>,
 }
 
-fn spawn_for(actor: ActorCell, mut task: ActorTask) -> AbortHandle {
+fn spawn_for(
+    actor: ActorCell,
+    guard: Option<Arc<ExitGuard>>,
+    work: BoxFuture<'static, ()>,
+) -> AbortHandle {
+    // An actor without a guard may be linked below a supervised one, whose end waits for this task.
+    let _linked = guard.is_none().then(|| LinkedTaskGuard::new(actor.get_id()));
+    let mut task = ActorTask { work, guard, _linked };
+
     let run = async move {
         let ActorTask { work, guard, .. } = &mut task;
         let ended = tokio::select! {
@@ -144,12 +198,15 @@ fn spawn_for(actor: ActorCell, mut task: ActorTask) -> AbortHandle {
             ended = watched(as_actor(actor.get_id().pid(), work)) => ended,
         };
 
-        if let Err(panic) = ended {
-            if let Some(guard) = guard {
-                guard.end.record(panic);
-                guard.note_last_links();
+        match (ended, guard) {
+            (Ok(()), _) => {}
+            (Err(panic), Some(guard)) => guard.kill_actor(Some(panic)),
+            (Err(panic), None) => {
+                if let Some(owner) = ExitGuard::of_owner(&actor) {
+                    owner.end.note_nested_failure(&actor, panic);
+                }
+                actor.kill();
             }
-            actor.kill();
         }
         drop(task);
     };

@@ -6,17 +6,18 @@
 //! guard, so that a supervisor has ended only when its whole subtree has. Likewise an actor has ended only
 //! when the actors that were linked to it have.
 
+mod cause;
 mod links;
+mod monitor;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
+use std::time::Instant;
 
 use parking_lot::{Mutex, RwLock};
-use ractor::{
-    Actor, ActorCell, ActorId, ActorProcessingErr, ActorRef, ActorStatus, SupervisionEvent,
-};
+use ractor::{ActorCell, ActorStatus};
 use tokio::sync::Notify;
 
 use crate::path::Path;
@@ -25,8 +26,10 @@ use super::blocking::current_actor;
 use super::exit::ExitReason;
 use super::record::ChildRecord;
 
+pub(super) use cause::{LinkedExit, StopContext};
 use links::LinkedActors;
 pub(super) use links::LinkedTaskGuard;
+pub(super) use monitor::StopReasonMonitor;
 
 /// Hook that runs after every end of an incarnation, whatever the reason.
 pub(super) type ExitHook = Arc<dyn Fn(&ExitReason) + Send + Sync>;
@@ -55,6 +58,7 @@ struct ExitRecord {
     started: bool,
     /// True while the text of a graceful stop is still to come from ractor.
     text_pending: bool,
+    nested_failure: Option<Box<LinkedExit>>,
     ended: bool,
     listener: Option<ExitListener>,
     /// Guard of the supervisor, which must not end before the child.
@@ -98,10 +102,16 @@ impl ExitState {
         self.exit.lock().reason.clone()
     }
 
-    fn record_text(&self, text: Option<&str>) {
+    /// Notes a failure below a linked actor. The actor's own events do not name such a cause.
+    pub(super) fn note_nested_failure(&self, actor: &ActorCell, reason: ExitReason) {
+        self.exit.lock().nested_failure = Some(Box::new(LinkedExit::new(actor, reason)));
+    }
+
+    fn record_text(&self, text: Option<&str>, context: StopContext) {
         let mut exit = self.exit.lock();
         exit.text_pending = false;
-        exit.reason.get_or_insert_with(|| ExitReason::from_stop(text));
+        let nested = exit.nested_failure.take().map(|failure| *failure);
+        exit.reason.get_or_insert_with(|| context.exit_reason(text, nested));
         drop(exit);
         self.notify();
     }
@@ -229,10 +239,36 @@ impl ExitGuard {
     }
 
     /// Notes an actor whose start ractor has reported to this one.
-    pub(super) fn note_started(&self, actor: &ActorCell) {
-        if let Some(cell) = self.cell.get() {
-            self.linked.lock().note_started(cell, actor);
+    pub(super) fn note_started(&self, actor: &ActorCell, monitor: &StopReasonMonitor) {
+        let Some(cell) = self.cell.get() else { return };
+        self.linked.lock().note_started(cell, actor);
+
+        if actor.try_get_supervisor().as_ref() == Some(cell) {
+            for nested in links::with_descendants(actor.get_children()) {
+                monitor.watch_linked(nested, &self.end);
+            }
         }
+    }
+
+    pub(super) fn has_links(&self) -> bool {
+        !self.linked.lock().actors.is_empty()
+    }
+
+    /// Lets the linked actors handle their messages until a deadline, and then ends them.
+    pub(super) async fn drain_links(&self, deadline: Instant, monitor: &StopReasonMonitor) {
+        let Some(cell) = self.cell.get() else { return };
+        self.note_last_links();
+        for actor in links::with_descendants(cell.get_children()) {
+            monitor.watch_drain(actor, &self.end);
+        }
+        links::drain(&self.end.path, cell, deadline).await;
+    }
+
+    /// Returns the guard of the supervised actor below which an actor is linked.
+    pub(super) fn of_owner(actor: &ActorCell) -> Option<Arc<Self>> {
+        let owners =
+            std::iter::successors(actor.try_get_supervisor(), ActorCell::try_get_supervisor);
+        owners.take(links::DEPTH_MAX).find_map(|owner| Self::of(owner.get_id().pid()))
     }
 
     pub(super) fn watch(self: &Arc<Self>, cell: ActorCell) {
@@ -251,6 +287,27 @@ impl ExitGuard {
     pub(super) fn stop_actor(&self) {
         if let Some(actor) = self.cell.get() {
             actor.stop(None);
+        }
+    }
+
+    pub(super) fn drain_actor(&self) {
+        if let Some(actor) = self.cell.get() {
+            // The actor may be ending already.
+            actor.drain().ok();
+        }
+    }
+
+    /// Kills the actor. Without a `reason`, the exit reason is the kill.
+    pub(super) fn kill_actor(&self, reason: Option<ExitReason>) {
+        if let Some(reason) = reason {
+            self.end.record(reason);
+        }
+        self.note_last_links();
+
+        if !self.end.record.abort_handler()
+            && let Some(actor) = self.cell.get()
+        {
+            actor.kill();
         }
     }
 
@@ -297,106 +354,5 @@ struct EndOnDrop {
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
         self.state.record_end(self.presumed.clone());
-    }
-}
-
-/// Monitor that receives the text with which ractor stopped an actor.
-///
-/// ractor sends the text only to monitors, in the event at the end of a graceful stop. One monitor
-/// serves a whole tree. It belongs to no supervisor, so that it receives events while they are busy
-/// stopping.
-#[derive(Clone)]
-pub(super) struct StopReasonMonitor {
-    cell: ActorCell,
-    pending: Arc<PendingExits>,
-}
-
-/// Exits that wait for their text. `None` after the monitor has stopped.
-type PendingExits = Mutex<Option<BTreeMap<ActorId, Arc<ExitState>>>>;
-
-impl StopReasonMonitor {
-    /// # Errors
-    ///
-    /// If the runtime is shutting down.
-    pub(super) async fn start() -> Result<Self, ExitReason> {
-        let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
-        let state = StopReasonMonitorState(Arc::clone(&pending));
-        let (actor, task) = Actor::spawn(None, StopReasonMonitorActor, state)
-            .await
-            .map_err(|error| ExitReason::from_error(&error))?;
-        drop(task);
-        Ok(Self { cell: actor.get_cell(), pending })
-    }
-
-    /// Waits for the text of an actor that has begun to stop.
-    ///
-    /// An actor that stops after its whole tree has ended is not waited for.
-    pub(super) fn await_text(&self, actor: &ActorCell, end: &Arc<ExitState>) {
-        let mut pending = self.pending.lock();
-        let Some(exits) = pending.as_mut() else {
-            drop(pending);
-            end.record(ExitReason::Shutdown);
-            return;
-        };
-
-        end.exit.lock().text_pending = true;
-        exits.insert(actor.get_id(), Arc::clone(end));
-        drop(pending);
-
-        self.cell.monitor(actor.clone());
-    }
-
-    pub(super) fn stop(&self) {
-        self.cell.stop(None);
-    }
-}
-
-/// State of the monitor. Its drop ends the wait of all exits, because no further text arrives.
-struct StopReasonMonitorState(Arc<PendingExits>);
-
-impl Drop for StopReasonMonitorState {
-    fn drop(&mut self) {
-        let exits = self.0.lock().take();
-        for end in exits.unwrap_or_default().into_values() {
-            end.record_text(Some("actor_task_cancelled"));
-        }
-    }
-}
-
-struct StopReasonMonitorActor;
-
-impl Actor for StopReasonMonitorActor {
-    type Msg = ();
-    type State = StopReasonMonitorState;
-    type Arguments = StopReasonMonitorState;
-
-    async fn pre_start(
-        &self,
-        _myself: ActorRef<()>,
-        state: StopReasonMonitorState,
-    ) -> Result<StopReasonMonitorState, ActorProcessingErr> {
-        Ok(state)
-    }
-
-    async fn handle_supervisor_evt(
-        &self,
-        _myself: ActorRef<()>,
-        event: SupervisionEvent,
-        state: &mut StopReasonMonitorState,
-    ) -> Result<(), ActorProcessingErr> {
-        let (actor, text) = match &event {
-            SupervisionEvent::ActorTerminated(actor, _, text) => (actor, text.as_deref()),
-            // The reason of a failure is recorded where it happens.
-            SupervisionEvent::ActorFailed(actor, _) => (actor, None),
-            SupervisionEvent::ActorStarted(_) | SupervisionEvent::ProcessGroupChanged(_) => {
-                return Ok(());
-            }
-        };
-
-        let end = state.0.lock().as_mut().and_then(|exits| exits.remove(&actor.get_id()));
-        if let Some(end) = end {
-            end.record_text(text);
-        }
-        Ok(())
     }
 }

@@ -217,6 +217,7 @@ mod task;
 pub mod threads;
 #[doc(hidden)]
 pub mod wake_batch;
+mod wake_up;
 mod watchdog;
 mod worker;
 
@@ -254,7 +255,7 @@ pub use {
     handlers::{HandlerPermit, HandlerTasks},
     supervisor::{ObserverInternals, RunningTreeInternals, SupervisorInternals},
     watchdog::StopWatchdog,
-    worker::{background, catch_panic, watched},
+    worker::{HandleInternals, background, catch_panic, watched},
 };
 
 #[cfg(test)]

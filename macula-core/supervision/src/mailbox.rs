@@ -5,7 +5,6 @@
 //! a capacity, can keep messages over a crash, and accounts for every message that was accepted and
 //! never handled.
 
-use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::time::Duration;
 
@@ -116,7 +115,7 @@ pub struct MailboxStats {
     pub refused: u64,
     /// Number of messages refused because the child was not running.
     pub unavailable: u64,
-    /// Number of messages that were accepted and never handled.
+    /// Number of messages that were accepted and never handled, also those to an `ActorRef`.
     pub dead_letters: u64,
 }
 
@@ -164,29 +163,9 @@ impl<M> Debug for SendError<M> {
     }
 }
 
-/// Adds a message to a queue. Returns the message that it displaced, or the message itself as an
-/// error if the queue is full.
-pub(super) fn admit<M>(
-    queue: &mut VecDeque<M>,
-    message: M,
-    capacity: usize,
-    overflow: Overflow,
-) -> Result<Option<M>, M> {
-    let displaced = if queue.len() < capacity {
-        None
-    } else if overflow == Overflow::DropOldest && !queue.is_empty() {
-        queue.pop_front()
-    } else {
-        return Err(message);
-    };
-    queue.push_back(message);
-    Ok(displaced)
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Availability, Overflow, SendError, VecDeque, admit};
-    use proptest::prelude::*;
+    use super::{Availability, SendError};
 
     #[test]
     fn send_error_says_whether_actor_runs_again() {
@@ -199,32 +178,5 @@ mod tests {
         assert!(told(Availability::Up).ends_with("the actor is running"));
         assert!(told(Availability::Down).ends_with("a request to its supervisor starts it again"));
         assert!(told(Availability::Gone).ends_with("is not started again"));
-    }
-
-    proptest! {
-        /// Never more than the capacity, nothing lost without being given back, and in order.
-        #[test]
-        fn message_queue_keeps_capacity_order_and_all_messages(
-            steps in prop::collection::vec(any::<bool>(), 0..200),
-            capacity in 0_usize..8,
-            drop_oldest: bool,
-        ) {
-            let overflow = if drop_oldest { Overflow::DropOldest } else { Overflow::Refuse };
-            let (mut queue, mut next, mut seen) = (VecDeque::new(), 0_u32, Vec::new());
-            let mut returned = 0;
-            for push in steps {
-                if push {
-                    if !matches!(admit(&mut queue, next, capacity, overflow), Ok(None)) {
-                        returned += 1;
-                    }
-                    next += 1;
-                } else {
-                    seen.extend(queue.pop_front());
-                }
-                prop_assert!(queue.len() <= capacity);
-            }
-            prop_assert!(seen.is_sorted());
-            prop_assert_eq!(seen.len() + returned + queue.len(), next as usize);
-        }
     }
 }

@@ -112,6 +112,16 @@ pub(crate) trait ChildRecord: Any + Send + Sync {
     /// Stores the consecutive failures for the next incarnation of the supervisor.
     fn store_failures(&self, failures: FailureRow);
 
+    /// Makes a worker finish its work within a time, and then stop. Returns false if ractor has to stop the actor.
+    fn stop_gracefully(&self, _finish_within: Duration) -> bool {
+        false
+    }
+
+    /// Kills a worker in its handler, so that it still counts its messages. Returns false if ractor has to kill the actor.
+    fn abort_handler(&self) -> bool {
+        false
+    }
+
     /// Marks the end of an incarnation, or of its failed start.
     fn close(&self, incarnation: u64);
 
@@ -139,8 +149,18 @@ pub(crate) trait ChildRecord: Any + Send + Sync {
         None
     }
 
-    /// Returns the number of the last queued message, if the child belongs to the tree with this id and has one.
-    fn last_queued(&self, _tree: u64) -> Option<u64> {
+    /// Returns true from a request for a count until the worker has counted.
+    fn is_counting(&self) -> bool {
+        false
+    }
+
+    /// Returns true for a worker of the tree with this id.
+    fn is_worker_of(&self, _tree: u64) -> bool {
+        false
+    }
+
+    /// Returns the number of the last queued message, if the child has one.
+    fn last_queued(&self) -> Option<u64> {
         None
     }
 

@@ -1,10 +1,14 @@
 //! The supervisor as an actor: what its own parts must do together.
 
+mod assumptions;
 mod compat;
 mod debug;
 mod differential;
 mod forwarding;
+mod ledger;
 mod linked;
+mod mailboxes;
+mod ownership;
 mod pauses;
 mod policies;
 mod supervisors;

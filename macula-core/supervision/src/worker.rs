@@ -1,14 +1,19 @@
 //! Workers: ractor actors, how they are created, and their policies.
 
+mod activity;
 mod actor;
 pub mod background;
 mod handle;
-mod held;
+mod options;
+mod queue;
 mod record;
 mod sent;
+mod stable;
 mod task;
+mod variant;
 mod watch;
 
+use std::any::TypeId;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +21,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use ractor::{Actor, SpawnErr};
 
+use crate::driver::Wake;
 use crate::path::{ChildId, InvalidId};
 
 use super::child::{
@@ -28,11 +34,12 @@ use super::mailbox::Mailbox;
 use super::policy::{Backoff, ChildPolicy, Intensity, Restart, Shutdown};
 use super::record::ChildRecord;
 
-use actor::Supervised;
-use record::WorkerRecord;
+use actor::{MessageDelivery, Supervised};
+use options::MessageOptions;
+use variant::VariantNames;
 
-pub use handle::{ActorCallError, Handle};
-pub(crate) use record::send_and_wait;
+pub use handle::{ActorCallError, Handle, HandleInternals};
+pub(crate) use record::WorkerRecord;
 pub use task::{RunTask, TaskWorker};
 pub use watch::{catch_panic, watched};
 
@@ -84,7 +91,7 @@ pub struct Worker<A: Actor> {
     policy: ChildPolicy,
     intensity: Option<Intensity>,
     name: Option<String>,
-    mailbox: Mailbox,
+    messages: MessageOptions<A::Msg>,
     hook: Option<ExitHook>,
     make: Arc<ActorStartFn<A>>,
     launcher: LauncherFn<A>,
@@ -98,7 +105,7 @@ impl<A: Actor> Debug for Worker<A> {
         f.debug_struct("Worker")
             .field("id", &self.id)
             .field("policy", &self.policy)
-            .field("mailbox", &self.mailbox)
+            .field("mailbox", &self.messages.mailbox)
             .finish_non_exhaustive()
     }
 }
@@ -161,12 +168,21 @@ impl<A: Actor> Worker<A> {
         make: impl Fn(&StartContext) -> Result<Start<A>, ExitReason> + Send + Sync + 'static,
         launcher: LauncherFn<A>,
     ) -> Self {
+        let wake_ups = [TypeId::of::<RunTask>(), TypeId::of::<Wake>()];
+        let messages = MessageOptions {
+            mailbox: Mailbox::default(),
+            has_messages: !wake_ups.contains(&TypeId::of::<A::Msg>()),
+            stop_message: None,
+            normal_stops: Vec::new(),
+            variant_names: None,
+        };
+
         Self {
             id,
             policy: ChildPolicy::worker(),
             intensity: None,
             name: None,
-            mailbox: Mailbox::default(),
+            messages,
             hook: None,
             make: Arc::new(make),
             launcher,
@@ -205,6 +221,8 @@ impl<A: Actor> Worker<A> {
     }
 
     /// Sets the method of stopping the worker.
+    ///
+    /// In the first half of a time limit, the actor finishes its messages, piped futures and linked actors.
     #[must_use]
     pub fn shutdown(mut self, shutdown: Shutdown) -> Self {
         self.policy.shutdown = shutdown;
@@ -238,8 +256,41 @@ impl<A: Actor> Worker<A> {
 
     /// Sets the configuration of the mailbox.
     #[must_use]
-    pub fn mailbox(self, mailbox: Mailbox) -> Self {
-        Self { mailbox, ..self }
+    pub fn mailbox(mut self, mailbox: Mailbox) -> Self {
+        self.messages.mailbox = mailbox;
+        self
+    }
+
+    /// Sets a message that asks the actor to finish its work, and then to stop itself.
+    ///
+    /// Use this for an actor that keeps work in its state, such as ractor's factory with `FactoryMessage::DrainRequests`.
+    /// A graceful stop sends the message after the queued ones. An actor that still runs after half of its
+    /// [`shutdown`](Self::shutdown) limit is stopped as usual. A stop for a restart sends no message.
+    #[must_use]
+    pub fn stop_message(mut self, message: impl Fn() -> A::Msg + Send + Sync + 'static) -> Self {
+        self.messages.stop_message = Some(Box::new(message));
+        self
+    }
+
+    /// Makes `stop(Some(text))` a normal exit, of the actor and of its linked actors. Call this once for each text.
+    ///
+    /// By default any text but `normal` and `shutdown` is a failure, as in OTP, and so restarts a transient worker.
+    #[must_use]
+    pub fn normal_stop(mut self, text: impl Into<String>) -> Self {
+        self.messages.normal_stops.push(text.into().into());
+        self
+    }
+
+    /// Makes crash reports show the variant of a message by its name, and not by its number.
+    ///
+    /// The name is the first word that `Debug` writes. With a derived `Debug`, no field is ever formatted.
+    #[must_use]
+    pub fn name_variants(mut self) -> Self
+    where
+        A::Msg: Debug,
+    {
+        self.messages.variant_names = Some(Box::new(VariantNames::new()));
+        self
     }
 
     /// Adds a hook that runs after every end of an incarnation: after a stop, and also after a
@@ -256,7 +307,7 @@ impl<A: Actor> Worker<A> {
     /// Returns the spec for a supervisor's list, and a handle to the actor.
     #[must_use]
     pub fn split(self) -> (ChildSpec, Handle<A::Msg>) {
-        let record = Arc::new(WorkerRecord::new(self.mailbox));
+        let record = Arc::new(WorkerRecord::new(self.messages));
         let Self { intensity, name, hook, make, .. } = self;
         let launch = WorkerLaunch { make, intensity, name, hook, record: Arc::clone(&record) };
         let launcher = (self.launcher)(launch);
@@ -292,7 +343,7 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
         let record = Arc::clone(&self.record);
 
         Box::pin(async move {
-            record.prepare(&path, &tree);
+            record.prepare(&path, &tree, incarnation);
             let context = StartContext { path, incarnation };
             let (actor, arguments, info) = match call_user(|| make(&context))? {
                 Start::Run(actor, arguments) => (actor, arguments, None),
@@ -309,7 +360,15 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
 
             // The incarnation must not end before the reason of a failed start is recorded.
             let starting = Arc::clone(&guard);
-            let actor = Supervised { actor, stop_reasons, incarnation, record, guard };
+            let actor = Supervised {
+                actor,
+                stop_reasons,
+                wake_ups: Arc::clone(&tree.wake_ups),
+                incarnation,
+                delivery: MessageDelivery::default(),
+                record,
+                guard,
+            };
             let failure = tokio::select! {
                 biased;
                 spawned = Actor::spawn(name, actor, arguments) => match spawned {

@@ -4,13 +4,18 @@
 //! the actor's code sees, and as they start, for a kill of an idle actor.
 
 use std::collections::{BTreeMap, HashSet};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use ractor::{ActorCell, ActorId, ActorStatus};
 use tokio::sync::watch;
 
+use crate::clock::{Clock as _, TokioClock};
 use crate::path::Path;
 use crate::proto::KILL_GRACE;
+
+/// Maximum number of links that are followed upwards, because ractor allows links in a circle.
+pub(super) const DEPTH_MAX: usize = 64;
 
 /// Number of noted actors below which ended ones are not removed.
 const PRUNE_LEN_MIN: usize = 16;
@@ -42,7 +47,7 @@ impl Drop for LinkedTaskGuard {
 
 #[derive(Default)]
 pub(super) struct LinkedActors {
-    actors: Vec<ActorCell>,
+    pub(super) actors: Vec<ActorCell>,
     /// Number of actors when they were last read from ractor.
     read_len: usize,
     /// True once the owner is about to be killed, or has failed.
@@ -58,7 +63,7 @@ impl LinkedActors {
             self.actors.clear();
         }
 
-        self.add(owner.get_children());
+        self.actors.extend(with_descendants(owner.get_children()));
         self.read_len = self.actors.len();
     }
 
@@ -68,17 +73,7 @@ impl LinkedActors {
         if self.actors.len() >= PRUNE_LEN_MIN.max(self.read_len * 2) {
             self.read(owner);
         } else if actor.try_get_supervisor().as_ref() == Some(owner) {
-            self.add(vec![actor.clone()]);
-        }
-    }
-
-    fn add(&mut self, mut pending: Vec<ActorCell>) {
-        // ractor allows links in a circle, and each actor has one supervisor. So a circle leads to a first actor again.
-        let first: HashSet<ActorId> = pending.iter().map(ActorCell::get_id).collect();
-        while let Some(actor) = pending.pop() {
-            let children = actor.get_children().into_iter();
-            pending.extend(children.filter(|child| !first.contains(&child.get_id())));
-            self.actors.push(actor);
+            self.actors.extend(with_descendants(vec![actor.clone()]));
         }
     }
 
@@ -90,6 +85,69 @@ impl LinkedActors {
         });
         actors
     }
+}
+
+/// Returns some actors, and all that are linked below them.
+pub(super) fn with_descendants(mut pending: Vec<ActorCell>) -> Vec<ActorCell> {
+    // ractor allows links in a circle, and each actor has one supervisor. So a circle leads to a first actor again.
+    let first: HashSet<ActorId> = pending.iter().map(ActorCell::get_id).collect();
+    let mut actors = Vec::new();
+    while let Some(actor) = pending.pop() {
+        let children = actor.get_children().into_iter();
+        pending.extend(children.filter(|child| !first.contains(&child.get_id())));
+        actors.push(actor);
+    }
+    actors
+}
+
+/// Actors that are killed at the drop. ractor does not kill those that drain or have lost their link.
+struct DrainingActors(Vec<ActorCell>);
+
+impl Drop for DrainingActors {
+    fn drop(&mut self) {
+        self.0.iter().for_each(ActorCell::kill);
+    }
+}
+
+/// Drains the actors below `owner` level by level, so that each can still pass work down. Kills the rest at the deadline.
+pub(super) async fn drain(path: &Path, owner: &ActorCell, deadline: Instant) {
+    let mut actors = DrainingActors(Vec::new());
+    let drain_levels = async {
+        let mut level = unlink_children(owner);
+        actors.0.extend_from_slice(&level);
+        while !level.is_empty() {
+            // The end of an actor would kill the actors that are still linked to it.
+            let mut next: Vec<_> = level.iter().flat_map(unlink_children).collect();
+            next.retain(|actor| actor != owner);
+            actors.0.extend_from_slice(&next);
+
+            for actor in &level {
+                // The actor may have ended by itself.
+                actor.drain().ok();
+            }
+            for actor in &level {
+                actor.wait(None).await.ok();
+            }
+            level = next;
+        }
+    };
+
+    let has_time = TokioClock.now() < deadline;
+    if has_time && tokio::time::timeout_at(deadline.into(), drain_levels).await.is_err() {
+        let count =
+            actors.0.iter().filter(|actor| actor.get_status() != ActorStatus::Stopped).count();
+        tracing::warn!(%path, count, "killed linked actors that have not finished their messages in the time of the stop");
+    }
+}
+
+fn unlink_children(owner: &ActorCell) -> Vec<ActorCell> {
+    let mut children = owner.get_children();
+    // A simulation needs the same order in each run.
+    children.sort_by_key(ActorCell::get_id);
+    for child in &children {
+        child.unlink(owner.clone());
+    }
+    children
 }
 
 /// Waits for the end of the actors that were linked to the child at a path, for at most [`KILL_GRACE`].

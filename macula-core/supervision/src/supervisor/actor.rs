@@ -274,7 +274,7 @@ impl Effects<SharedMachine> for SupervisorEffects {
             }
             Output::Stop { key } => {
                 if let Some(child) = self.running(key) {
-                    child.stop();
+                    child.stop(std::time::Duration::from_millis(2500));
                 }
             }
             Output::Kill { key } => {

@@ -82,6 +82,7 @@ impl Supervisor {
             let tree = Arc::clone(&tree);
             Box::new(move |reason, _started| {
                 // A root has no supervisor that would restart it.
+                tree.set_stopping();
                 record.set_next_state(ChildFate::Down);
                 tree.close();
                 sender.send_replace(Some(reason));

@@ -34,6 +34,9 @@ const FLUSH_ROUNDS_MAX: u32 = 4;
 /// Interval at which [`RunningTreeInternals::flush_mailboxes`] checks the mailboxes.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Time for which a flush waits for counts. A count follows the running handler, and that of a listener never ends.
+const FLUSH_COUNT_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Time in which further signals count as the same request. `timeout` signals both a process and its group.
 const SIGNAL_REPEAT_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -201,10 +204,23 @@ impl RunningTreeInternals for RunningTree {
         self.tree.set_stopping();
         let Some(workload) = &self.tree.environment.workload else { return };
 
+        let mut count_time_left = FLUSH_COUNT_TIMEOUT;
         for _ in 0..FLUSH_ROUNDS_MAX {
-            let mut queued: Vec<_> = records_below(workload)
+            let mut workers = records_below(workload);
+            workers.retain(|record| record.is_worker_of(self.tree.id));
+
+            // Messages to an `ActorRef` are known only after a count.
+            for worker in &workers {
+                worker.request_count();
+            }
+            while !count_time_left.is_zero() && workers.iter().any(|worker| worker.is_counting()) {
+                tokio::time::sleep(FLUSH_POLL_INTERVAL).await;
+                count_time_left = count_time_left.saturating_sub(FLUSH_POLL_INTERVAL);
+            }
+
+            let mut queued: Vec<_> = workers
                 .into_iter()
-                .filter_map(|record| Some((record.last_queued(self.tree.id)?, record)))
+                .filter_map(|record| Some((record.last_queued()?, record)))
                 .collect();
             if queued.is_empty() {
                 return;

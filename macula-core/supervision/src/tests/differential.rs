@@ -96,6 +96,8 @@ async fn apply(
         }
         Operation::Call | Operation::CallAndGiveUp => return cast(Order::Ask(number, reply)),
         Operation::Stop(reason) => actor.stop(reason.map(str::to_owned)),
+        // A documented difference: a worker that has failed counts as drained, so `drain` succeeds.
+        Operation::Drain if actor.get_status() == ractor::ActorStatus::Stopped => {}
         Operation::Drain => return actor.drain().is_ok(),
         Operation::Kill => actor.kill(),
         Operation::Wait(time) => tokio::time::sleep(Duration::from_millis(time.into())).await,
@@ -228,7 +230,7 @@ async fn actor_that_keeps_sending_to_itself_takes_calls_up_to_capacity() {
         }
         assert_eq!(actor.stats().accepted - began, accepted);
         actor.wait_capacity().await;
-        let backlog = Duration::from_millis(if mailbox.takes_back() { 300 } else { 12 });
+        let backlog = Duration::from_millis(12);
         assert_eq!(
             actor.timeout(backlog).call(Some).await,
             Ok(()),
@@ -322,6 +324,7 @@ impl factory::Worker for Doubler {
         (): &mut (),
     ) -> Result<(), ActorProcessingErr> {
         let (number, reply) = job.msg;
+        tokio::time::sleep(Duration::from_millis(10)).await;
         drop(reply.send(number.checked_sub(1).ok_or("no number")? * 2 + 2));
         Ok(())
     }
@@ -334,7 +337,7 @@ impl factory::WorkerBuilder<Self, ()> for Doubler {
 }
 
 #[tokio::test(start_paused = true)]
-async fn factory_replaces_its_workers_and_is_restarted_with_them() {
+async fn factory_replaces_its_workers_restarts_with_them_and_finishes_jobs_at_stop() {
     let make = || {
         let arguments = FactoryArguments::builder()
             .worker_builder(Box::new(Doubler))
@@ -343,7 +346,10 @@ async fn factory_replaces_its_workers_and_is_restarted_with_them() {
             .queue(queues::DefaultQueue::default());
         (Factory::<(), DoublerJob, (), Doubler, _, _>::default(), arguments.build())
     };
-    let (spec, factory) = Worker::new("factory", make).unwrap().split();
+    let (spec, factory) = Worker::new("factory", make)
+        .unwrap()
+        .stop_message(|| FactoryMessage::DrainRequests)
+        .split();
     let root = start(spec).await;
     let double = |number| {
         factory.call(move |reply| {
@@ -357,5 +363,15 @@ async fn factory_replaces_its_workers_and_is_restarted_with_them() {
     factory.wait_restarted(1).await;
     assert!(workers.iter().all(|worker| worker.get_status() == ractor::ActorStatus::Stopped));
     assert_eq!((workers.len(), double(2).await), (2, Ok(4)));
+
+    let dispatch = |number| {
+        let (port, reply) = tokio::sync::oneshot::channel();
+        let job = Job::builder().key(()).msg((number, port.into())).build();
+        factory.cast(FactoryMessage::Dispatch(job)).unwrap();
+        reply
+    };
+    let mut replies: Vec<_> = (1..=200).map(dispatch).collect();
     root.stop().await;
+    assert_eq!(replies.iter_mut().flat_map(|reply| reply.try_recv()).count(), 200);
+    assert_eq!(factory.wait_exit(2).await, Some(crate::ExitReason::Shutdown));
 }

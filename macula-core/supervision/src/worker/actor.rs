@@ -6,49 +6,87 @@
 //! linked to its supervisor in ractor's tree. Links share one lock in the process, and the exit
 //! guard reports more, after all state is dropped, and more accurately.
 
-use std::future::poll_fn;
+use std::mem::{Discriminant, discriminant};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Instant;
 
 use futures_util::FutureExt as _;
+use parking_lot::Mutex;
 use pin_project_lite::pin_project;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
-use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tracing::Instrument as _;
 
 use crate::blocking::as_actor;
 use crate::exit::{ExitReason, Ignore};
-use crate::guard::{ExitGuard, StopReasonMonitor};
+use crate::guard::{ExitGuard, LinkedExit, StopContext, StopReasonMonitor};
 use crate::record::ChildRecord;
+use crate::wake_up::{ActorWaker, WakeUpSources};
 
-use super::held::is_wake_up;
+use super::queue::{QueueStep, QueuedMessage};
 use super::record::WorkerRecord;
-use super::sent::SentMessages;
+use super::sent::{ExpectedMessages, MessageOrigin};
+use super::variant::describe;
 use super::watch::catch_panic;
 
 /// The wrapper. Fields drop in order: the guard last.
 pub(super) struct Supervised<A: Actor> {
     pub(super) actor: A,
     pub(super) stop_reasons: StopReasonMonitor,
+    pub(super) wake_ups: Arc<WakeUpSources>,
     pub(super) incarnation: u64,
+    pub(super) delivery: MessageDelivery,
     pub(super) record: Arc<WorkerRecord<A::Msg>>,
     pub(super) guard: Arc<ExitGuard>,
+}
+
+/// State that a running handler changes. Only the actor's task uses it.
+#[derive(Default)]
+pub(super) struct MessageDelivery {
+    /// True if messages from ractor's mailbox go to the queue, and not to the actor.
+    is_collecting: AtomicBool,
+    /// End that waits until ractor's mailbox is counted. No code of the actor runs meanwhile.
+    abrupt_end: Mutex<Option<AbruptEnd>>,
+}
+
+enum AbruptEnd {
+    Failure(ActorProcessingErr),
+    Kill,
 }
 
 /// The actor's state, and the guard after it.
 pub(super) struct GuardedState<A: Actor> {
     state: A::State,
-    /// Oldest messages of handles and sequences that wait in the mailbox.
-    batch: SentMessages<A::Msg>,
+    expected: ExpectedMessages<A::Msg>,
+    waker: ActorWaker,
+    /// Exit of another actor, if that was the last event. A stop that follows at once is its consequence.
+    linked_exit: Option<Box<LinkedExit>>,
+    /// Task that wakes the actor at the deadline of its stop.
+    stop_timer: Option<JoinSet<()>>,
+    /// True once this wrapper has stopped the actor for its supervisor.
+    is_shut_down: bool,
     _guard: Arc<ExitGuard>,
 }
 
 /// Code of the actor that has not succeeded yet. After a failure or a kill, ractor removes the actor's links.
-struct Unfinished<'a>(&'a ExitGuard);
+struct Unfinished<'a, A: Actor> {
+    wrapper: &'a Supervised<A>,
+    variant: Option<Discriminant<A::Msg>>,
+}
 
-impl Drop for Unfinished<'_> {
+impl<A: Actor> Drop for Unfinished<'_, A> {
     fn drop(&mut self) {
-        self.0.note_last_links();
+        let Supervised { record, guard, incarnation, .. } = self.wrapper;
+        guard.note_last_links();
+        if let Some(variant) = self.variant
+            && record.options.has_messages
+        {
+            let names = record.options.variant_names.as_deref();
+            record.store_failed_message(*incarnation, describe(variant, names));
+        }
     }
 }
 
@@ -58,7 +96,7 @@ pin_project! {
         #[pin]
         code: F,
         wrapper: &'a Supervised<A>,
-        unfinished: Option<Unfinished<'a>>,
+        unfinished: Option<Unfinished<'a, A>>,
     }
 }
 
@@ -75,7 +113,7 @@ impl<A: Actor, F: Future<Output = Result<T, ActorProcessingErr>>, T> Future
         let failure = match catch_panic(|| as_actor(guard.pid(), this.code).poll_unpin(context)) {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(Ok(output))) => {
-                record.tick_liveness();
+                record.activity().tick();
                 // The actor keeps its links after a success, so the guard has nothing to do.
                 std::mem::forget(this.unfinished.take());
                 return Poll::Ready(Ok(output));
@@ -84,22 +122,22 @@ impl<A: Actor, F: Future<Output = Result<T, ActorProcessingErr>>, T> Future
             Err(panic) => ActorFailure::Panic(panic),
         };
 
-        record.tick_liveness();
+        record.activity().tick();
         let error = record_failure(guard, failure);
-        record.close(*incarnation);
+        record.refuse_messages(*incarnation);
         Poll::Ready(Err(error))
     }
 }
 
 pin_project! {
-    /// Handler of the actor. Its result can end the actor: in good order with a reason, or as failed.
+    /// Handler of a message or an event. The handler can end the actor: in good order with a reason, or as failed.
     ///
     /// ractor moves this future several times for each message. An async function would be three times as large.
     struct ActorHandler<'a, A: Actor, F> {
+        // `None` for a message that has gone to the queue.
         #[pin]
-        code: ActorCode<'a, A, F>,
-        // Channel of a sequence that continues unless the handler fails.
-        sequence: Option<oneshot::Sender<()>>,
+        code: Option<ActorCode<'a, A, F>>,
+        has_waited: bool,
     }
 }
 
@@ -111,38 +149,171 @@ impl<A: Actor, F: Future<Output = Result<(), ActorProcessingErr>>> Future
     #[inline]
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let this = self.project();
-        let Supervised { record, guard, .. } = this.code.wrapper;
+        let Some(code) = this.code.as_pin_mut() else { return Poll::Ready(Ok(())) };
+        let wrapper = code.wrapper;
+        let activity = wrapper.record.activity();
 
-        // `poll_continue_turn` can be pending after the code has succeeded, and a future that has
-        // completed must not be polled again.
-        let has_succeeded = this.code.unfinished.is_none();
-        let result = if has_succeeded { Ok(()) } else { ready!(this.code.poll(context)) };
-        match result {
-            Ok(()) if record.mailbox.takes_back() => ready!(record.poll_continue_turn(context)),
-            Ok(()) => {}
-            // An actor that ends itself in good order gets its `post_stop`.
-            Err(error) if error.downcast_ref().is_some_and(|end| !ExitReason::is_abnormal(end)) => {
-                guard.stop_actor();
+        let is_aborted = *this.has_waited && activity.is_aborted();
+        let polled = if is_aborted { Poll::Ready(Ok(())) } else { code.poll(context) };
+        let Poll::Ready(result) = polled else {
+            if !std::mem::replace(this.has_waited, true) {
+                activity.begin_wait(context.waker());
             }
-            Err(error) => return Poll::Ready(Err(error)),
-        }
+            return Poll::Pending;
+        };
 
-        if let Some(handled) = this.sequence.take() {
-            // The sequence may have ended meanwhile.
-            handled.send(()).ok();
+        // The abort may also have come during the last poll.
+        if *this.has_waited && activity.end_wait() {
+            wrapper.end_after_count(AbruptEnd::Kill);
+            return Poll::Ready(Ok(()));
         }
-        Poll::Ready(Ok(()))
+        Poll::Ready(result.or_else(|error| wrapper.end_with(error)))
     }
 }
 
 impl<A: Actor> Supervised<A> {
-    fn run<F>(&self, code: F) -> ActorCode<'_, A, F> {
-        self.record.tick_liveness();
-        ActorCode { code, wrapper: self, unfinished: Some(Unfinished(&self.guard)) }
+    fn run<F>(&self, code: F, variant: Option<Discriminant<A::Msg>>) -> ActorCode<'_, A, F> {
+        self.record.activity().tick();
+        ActorCode { code, wrapper: self, unfinished: Some(Unfinished { wrapper: self, variant }) }
     }
 
-    fn run_handler<F>(&self, handler: F) -> ActorHandler<'_, A, F> {
-        ActorHandler { code: self.run(handler), sequence: None }
+    /// Counts a message whose handler begins, and returns its variant.
+    fn note_message(&self, message: &A::Msg) -> Discriminant<A::Msg> {
+        self.record.activity().count_message();
+        if let Some(names) = &self.record.options.variant_names {
+            names.note(message);
+        }
+        discriminant(message)
+    }
+
+    /// Stops the actor if an error is a normal exit reason, so that the actor gets its `post_stop`.
+    fn stop_if_normal(&self, error: ActorProcessingErr) -> Result<(), ActorProcessingErr> {
+        if error.downcast_ref().is_none_or(ExitReason::is_abnormal) {
+            return Err(error);
+        }
+        self.guard.stop_actor();
+        Ok(())
+    }
+
+    /// Ends the actor after the error of a handler. Returns the result for ractor.
+    #[cold]
+    fn end_with(&self, error: ActorProcessingErr) -> Result<(), ActorProcessingErr> {
+        match self.stop_if_normal(error) {
+            Err(error) if self.record.owns_all_messages() => {
+                self.end_after_count(AbruptEnd::Failure(error));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Drains ractor's mailbox into the queue, because ractor would drop those messages uncounted. `post_stop` follows.
+    #[cold]
+    fn end_after_count(&self, end: AbruptEnd) {
+        self.record.refuse_messages(self.incarnation);
+        self.delivery.is_collecting.store(true, Ordering::Relaxed);
+        *self.delivery.abrupt_end.lock() = Some(end);
+        self.guard.drain_actor();
+    }
+
+    fn has_ended(&self) -> bool {
+        self.delivery.abrupt_end.lock().is_some()
+    }
+
+    async fn handle_queued(
+        &self,
+        myself: ActorRef<A::Msg>,
+        queued: QueuedMessage<A::Msg>,
+        state: &mut A::State,
+    ) -> Result<(), ActorProcessingErr> {
+        let QueuedMessage { message, span, receipt, .. } = queued;
+        let variant = self.note_message(&message);
+        let code = self.run(self.actor.handle(myself, message, state), Some(variant));
+        self.record.wake_sender();
+        ActorHandler { code: Some(code), has_waited: false }.instrument(span).await?;
+
+        if let Some(receipt) = receipt
+            && !self.has_ended()
+        {
+            // The sender may have stopped waiting.
+            receipt.send(()).ok();
+        }
+        Ok(())
+    }
+
+    /// Takes the step of a wake-up. Returns the message to handle, if the step has one.
+    fn step(
+        &self,
+        guarded: &mut GuardedState<A>,
+    ) -> Result<Option<QueuedMessage<A::Msg>>, ExitReason> {
+        let step = self.record.queue().step();
+        let is_collecting = matches!(step, QueueStep::Collect);
+        self.delivery.is_collecting.store(is_collecting, Ordering::Relaxed);
+
+        match step {
+            QueueStep::Handle(queued) => return Ok(Some(queued)),
+            QueueStep::AskToStop => {
+                let message =
+                    self.record.options.stop_message.as_ref().map(catch_panic).transpose()?;
+                return Ok(
+                    message.map(|message| QueuedMessage::new(message, MessageOrigin::ActorRef))
+                );
+            }
+            QueueStep::Collect | QueueStep::Idle => {}
+            QueueStep::WaitUntil(deadline) => {
+                guarded.stop_timer.get_or_insert_with(|| self.wake_at(deadline));
+            }
+            QueueStep::Stop => {
+                guarded.waker.actor.stop(Some("shutdown".to_owned()));
+                guarded.is_shut_down = true;
+                self.log_unfinished_work();
+            }
+        }
+        Ok(None)
+    }
+
+    fn wake_at(&self, deadline: Instant) -> JoinSet<()> {
+        let record = Arc::clone(&self.record);
+        let mut timer = JoinSet::new();
+        timer.spawn(async move {
+            tokio::time::sleep_until(deadline.into()).await;
+            record.queue().wake();
+        });
+        timer
+    }
+
+    /// Logs what a stop gives up, apart from messages.
+    fn log_unfinished_work(&self) {
+        let path = self.guard.end.path();
+        let count = self.record.queue().senders.tasks;
+        if count > 0 {
+            tracing::warn!(%path, count, "dropped unfinished piped futures or forwarded sequences at the stop of an actor");
+        }
+
+        if self.record.queue().awaits_own_stop() {
+            tracing::warn!(%path, "an actor has not stopped in time after its stop message, and may lose work: raise its `shutdown` limit");
+        }
+
+        // The type has parameters, so only its name tells a factory.
+        let is_factory = std::any::type_name::<A>().starts_with("ractor::factory::");
+        if is_factory && self.record.options.stop_message.is_none() {
+            tracing::warn!(%path, "a factory drops its queued jobs at a stop: add `.stop_message(|| FactoryMessage::DrainRequests)` to its worker");
+        }
+    }
+
+    /// Handles the queue after a `drain` that came during a collection, and so has found ractor's mailbox empty.
+    async fn finish_drain(
+        &self,
+        myself: &ActorRef<A::Msg>,
+        state: &mut A::State,
+    ) -> Result<(), ActorProcessingErr> {
+        // ractor does not tell `post_stop` its cause. But only the first `stop` of an actor succeeds.
+        let was_stopped = matches!(myself.stop_and_wait(None, None).now_or_never(), Some(Err(_)));
+        while !was_stopped && self.record.cell().is_some() {
+            let Some(queued) = self.record.queue().pop() else { break };
+            self.handle_queued(myself.clone(), queued, state).await?;
+        }
+        Ok(())
     }
 }
 
@@ -179,13 +350,22 @@ impl<A: Actor> Actor for Supervised<A> {
         myself: ActorRef<A::Msg>,
         arguments: A::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
+        let waker = self.wake_ups.waker(myself.get_cell());
         self.guard.watch(myself.get_cell());
-        let state = self.run(self.actor.pre_start(myself.clone(), arguments)).await?;
+        let state = self.run(self.actor.pre_start(myself, arguments), None).await?;
 
         self.guard.note_links();
         self.guard.end.mark_started();
-        self.record.open(&myself, self.incarnation);
-        Ok(GuardedState { state, batch: SentMessages::default(), _guard: Arc::clone(&self.guard) })
+        self.record.open(waker.clone(), self.incarnation);
+        Ok(GuardedState {
+            state,
+            expected: ExpectedMessages::new(),
+            waker,
+            linked_exit: None,
+            stop_timer: None,
+            is_shut_down: false,
+            _guard: Arc::clone(&self.guard),
+        })
     }
 
     async fn post_start(
@@ -193,7 +373,8 @@ impl<A: Actor> Actor for Supervised<A> {
         myself: ActorRef<A::Msg>,
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        self.run_handler(self.actor.post_start(myself, &mut guarded.state)).await
+        let result = self.run(self.actor.post_start(myself, &mut guarded.state), None).await;
+        result.or_else(|error| self.stop_if_normal(error))
     }
 
     fn handle(
@@ -202,11 +383,15 @@ impl<A: Actor> Actor for Supervised<A> {
         message: A::Msg,
         guarded: &mut Self::State,
     ) -> impl Future<Output = Result<(), ActorProcessingErr>> + Send {
-        let sequence = self.record.note_taken(&mut guarded.batch, &message);
-        ActorHandler {
-            code: self.run(self.actor.handle(myself, message, &mut guarded.state)),
-            sequence,
+        if self.delivery.is_collecting.load(Ordering::Relaxed) {
+            self.record.collect(&mut guarded.expected, message);
+            return ActorHandler { code: None, has_waited: false };
         }
+
+        self.record.note_taken(&mut guarded.expected, &message);
+        let variant = self.note_message(&message);
+        let code = self.run(self.actor.handle(myself, message, &mut guarded.state), Some(variant));
+        ActorHandler { code: Some(code), has_waited: false }
     }
 
     async fn handle_supervisor_evt(
@@ -215,19 +400,36 @@ impl<A: Actor> Actor for Supervised<A> {
         event: SupervisionEvent,
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        if is_wake_up(&event) {
-            let Some(message) = self.record.take_held(&guarded.batch) else {
-                poll_fn(|context| self.record.poll_continue_turn(context)).await;
-                return Ok(());
-            };
-            return self.run_handler(self.actor.handle(myself, message, &mut guarded.state)).await;
+        guarded.linked_exit = None;
+        if self.has_ended() {
+            return Ok(());
         }
 
-        if let SupervisionEvent::ActorStarted(child) = &event {
-            self.guard.note_started(child);
+        if guarded.waker.has_sent(&event) {
+            let step = self.step(guarded).inspect_err(|panic| self.guard.end.record(panic.clone()));
+            let Some(queued) = step? else { return Ok(()) };
+            // Boxed, because each actor keeps memory for the largest of its handlers.
+            Box::pin(self.handle_queued(myself, queued, &mut guarded.state)).await?;
+            if self.record.queue().end_handler() {
+                self.delivery.is_collecting.store(true, Ordering::Relaxed);
+            }
+            return Ok(());
         }
-        self.record.note_direct_message(false);
-        self.run_handler(self.actor.handle_supervisor_evt(myself, event, &mut guarded.state)).await
+
+        self.record.queue().note_input();
+        if let SupervisionEvent::ActorStarted(child) = &event {
+            self.guard.note_started(child, &self.stop_reasons);
+        }
+        guarded.linked_exit =
+            LinkedExit::of(&event, &self.record.options.normal_stops).map(Box::new);
+        if guarded.linked_exit.is_some() {
+            // A stop comes before this wake-up. So if the wake-up arrives, the actor has survived the exit.
+            self.record.queue().wake();
+        }
+
+        let code =
+            self.run(self.actor.handle_supervisor_evt(myself, event, &mut guarded.state), None);
+        ActorHandler { code: Some(code), has_waited: false }.await
     }
 
     async fn post_stop(
@@ -235,14 +437,43 @@ impl<A: Actor> Actor for Supervised<A> {
         myself: ActorRef<A::Msg>,
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        // From here on, the child counts as not running for new messages.
+        if self.record.queue().len() > 0 {
+            Box::pin(self.finish_drain(&myself, &mut guarded.state)).await?;
+        }
+        let deadline = self.record.queue().stop_deadline();
         self.record.close(self.incarnation);
-        if self.guard.end.reason().is_none() {
-            self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end);
+
+        let abrupt_end = self.delivery.abrupt_end.lock().take();
+        match abrupt_end {
+            Some(AbruptEnd::Failure(error)) => return Err(error),
+            Some(AbruptEnd::Kill) => {
+                myself.kill();
+                return std::future::pending().await;
+            }
+            None => {}
         }
 
-        self.run(self.actor.post_stop(myself, &mut guarded.state)).await?;
+        if !guarded.is_shut_down && self.guard.end.reason().is_none() {
+            let context = StopContext {
+                is_requested: deadline.is_some(),
+                normal_stops: self.record.options.normal_stops.clone(),
+                linked_exit: guarded.linked_exit.take(),
+            };
+            self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end, context);
+        }
+
+        self.run(self.actor.post_stop(myself, &mut guarded.state), None).await?;
         self.guard.note_links();
+
+        // The linked actors come last, because `post_stop` may give them work.
+        if let Some(deadline) = deadline
+            && self.guard.has_links()
+        {
+            Box::pin(self.guard.drain_links(deadline, &self.stop_reasons)).await;
+        }
+        if guarded.is_shut_down {
+            self.guard.end.record(ExitReason::Shutdown);
+        }
         Ok(())
     }
 }

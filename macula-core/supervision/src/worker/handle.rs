@@ -4,15 +4,16 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::{ActorRef, RpcReplyPort};
+use ractor::{ActorRef, RpcReplyPort, SpawnErr};
 
 use crate::clock::{Clock as _, TokioClock};
 use crate::exit::ExitReason;
-use crate::mailbox::{MailboxStats, Overflow, SendError, WhileRestarting};
+use crate::mailbox::{MailboxStats, SendError};
 use crate::path::Path;
 use crate::record::Availability;
 
-use super::record::WorkerRecord;
+use super::record::{SendRoute, WorkerRecord};
+use super::stable;
 
 /// Error of a call to an actor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -116,7 +117,7 @@ impl<M: Send + 'static> Handle<M> {
     /// [`SendError`], with the message, if the mailbox is full or the actor is not running.
     #[doc(alias = "tell")]
     pub fn cast(&self, message: M) -> Result<(), SendError<M>> {
-        self.record.send(message)
+        self.record.try_send(message, &mut SendRoute::Handle)
     }
 
     /// Sends a message. If the mailbox is configured so, waits for capacity or for the end of a
@@ -130,44 +131,7 @@ impl<M: Send + 'static> Handle<M> {
     ///
     /// If the future is dropped before it is ready, the message was not sent, and is dropped.
     pub async fn send(&self, message: M) -> Result<(), SendError<M>> {
-        match self.cast(message) {
-            Ok(()) => Ok(()),
-            Err(error) => self.retry(error).await,
-        }
-    }
-
-    /// Retries a send that was not accepted at once. One timeout covers all restarts meanwhile.
-    async fn retry(&self, mut error: SendError<M>) -> Result<(), SendError<M>> {
-        let bound = match self.record.mailbox.absence {
-            WhileRestarting::Wait(bound) => bound,
-            WhileRestarting::FailFast | WhileRestarting::Stash(_) => Duration::ZERO,
-        };
-        let timeout = tokio::time::sleep(bound);
-        tokio::pin!(timeout);
-
-        loop {
-            match &error {
-                SendError::Full { .. } if self.record.mailbox.overflow == Overflow::Wait => {
-                    self.record.wait_capacity().await;
-                }
-                SendError::Unavailable {
-                    presence: Availability::Restarting | Availability::Unborn,
-                    ..
-                } if !bound.is_zero() => {
-                    tokio::select! {
-                        biased;
-                        _ = self.record.wait_started(0) => {}
-                        () = &mut timeout => return Err(error),
-                    }
-                }
-                SendError::Full { .. } | SendError::Unavailable { .. } => return Err(error),
-            }
-
-            error = match self.cast(error.into_message()) {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
-            };
-        }
+        self.record.send(message, &mut SendRoute::Handle).await
     }
 
     /// Sends a request and waits for the reply, up to the mailbox's `call_timeout`.
@@ -187,7 +151,8 @@ impl<M: Send + 'static> Handle<M> {
         &self,
         request: impl FnOnce(RpcReplyPort<R>) -> M,
     ) -> Result<R, ActorCallError> {
-        let timeout = self.call_timeout.unwrap_or(self.record.mailbox.call_timeout);
+        let timeout =
+            self.call_timeout.unwrap_or_else(|| self.record.mailbox_in_effect().call_timeout);
         let (port, response) = tokio::sync::oneshot::channel();
         let message = request(RpcReplyPort::from((port, timeout)));
 
@@ -213,7 +178,7 @@ impl<M: Send + 'static> Handle<M> {
     ///
     /// If the future is dropped, nothing happens.
     pub async fn wait_capacity(&self) {
-        self.record.wait_capacity().await;
+        self.record.wait_capacity(&SendRoute::Handle).await;
     }
 
     /// Waits until the actor runs, and returns its incarnation, or `None` if it will not run.
@@ -245,10 +210,56 @@ impl<M: Send + 'static> Handle<M> {
 
     /// Returns the actor of the current incarnation, for code that needs a plain ractor reference.
     ///
-    /// Messages sent to it directly bypass the capacity and the statistics of the mailbox.
+    /// The reference ends with the incarnation, and no full mailbox refuses its messages. See also
+    /// [`stable_ref`](Self::stable_ref).
     #[must_use]
     pub fn actor_ref(&self) -> Option<ActorRef<M>> {
         self.record.cell().map(ActorRef::from)
+    }
+
+    /// Returns an `ActorRef` that reaches each incarnation, for code that knows only ractor.
+    ///
+    /// The reference works with `call_t!`, `OutputPort` and groups, and keeps messages until the first start. Each message
+    /// is passed on as by [`send`](Self::send). An `ActorRef` can neither refuse nor make its sender wait. So a refused
+    /// message is a dead letter, and messages that have to wait do so without a bound.
+    ///
+    /// The reference ends when the worker is removed, or its tree stops. `stop`, `kill`, links and monitors concern the
+    /// reference, and not the worker.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    #[must_use]
+    pub fn stable_ref(&self) -> ActorRef<M> {
+        stable::start(&self.record, None).expect("only a name can be taken")
+    }
+
+    /// Returns a [stable reference](Self::stable_ref) that has a name in ractor's registry, also during restarts.
+    ///
+    /// # Errors
+    ///
+    /// [`SpawnErr::ActorAlreadyRegistered`] if another actor of the process has the name.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    pub fn register(&self, name: impl Into<String>) -> Result<ActorRef<M>, SpawnErr> {
+        stable::start(&self.record, Some(name.into()))
+    }
+}
+
+/// Methods of [`Handle`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait HandleInternals<M> {
+    /// Sends a message as [`Handle::send`] does, and waits for its handler. Returns true if the handler has succeeded.
+    fn deliver(&self, message: M) -> impl Future<Output = Result<bool, SendError<M>>> + Send;
+}
+
+impl<M: Send + 'static> HandleInternals<M> for Handle<M> {
+    async fn deliver(&self, message: M) -> Result<bool, SendError<M>> {
+        let (receipt, handled) = tokio::sync::oneshot::channel();
+        self.record.send(message, &mut SendRoute::WithReceipt(Some(receipt))).await?;
+        Ok(handled.await.is_ok())
     }
 }
 

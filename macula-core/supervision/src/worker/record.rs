@@ -1,57 +1,141 @@
 //! The record of a worker in the tree, with its mailbox.
 //!
-//! Messages of handles go straight into ractor's mailbox, so they keep their order with all other
-//! messages, and the record only counts them. Only a mailbox that has to take messages back holds
-//! them itself.
+//! A message of a handle waits in one of three places:
+//!
+//! - In ractor's mailbox, by default. There it keeps its order with all other messages.
+//! - In the [`WorkerQueue`] of the incarnation, after a collection, or if the mailbox has to take messages back.
+//! - In the stash, between two incarnations.
+//!
+//! Each accepted message is handled, or is counted as a dead letter. Messages are dropped without the lock, because a drop
+//! runs code of the program.
 
-use std::any::Any;
 use std::collections::VecDeque;
+use std::mem::discriminant;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
-use ractor::{ActorCell, ActorRef, ActorStatus};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use ractor::{ActorCell, ActorStatus, MessagingErr, SpawnErr};
 use tokio::sync::{Notify, oneshot};
 
+use crate::blocking::{blocked_for, current_actor};
+use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::context::{SharedTreeContext, TreePosition};
 use crate::event::{DeadLetterReason, TreeEventKind};
 use crate::exit::ExitReason;
-use crate::mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting, admit};
+use crate::mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting};
 use crate::path::Path;
 use crate::proto::{ChildFate, FailureRow};
-use crate::record::{Availability, ChildRecord, ChildStatus, wait_for};
+use crate::record::{Availability, ChildRecord, ChildStatus, WorkerLoad, wait_for};
+use crate::wake_up::ActorWaker;
 
-use super::held::{HeldQueue, after_poll};
-use super::sent::{CountedSender, SentMessages};
+use super::activity::WorkerActivity;
+use super::options::MessageOptions;
+use super::queue::{PendingSenders, QueuedMessage, WorkerQueue};
+use super::sent::{ExpectedMessages, MessageOrigin, Recount, SentMessages};
+
+/// Way by which a message comes to the mailbox.
+pub(super) enum SendRoute {
+    Handle,
+    /// A handle whose caller waits for the end of the handler. An accepted message takes the channel.
+    WithReceipt(Option<oneshot::Sender<()>>),
+    StableReference,
+}
 
 /// Senders write this state for each message, so it shares no cache line with the fields that the actor reads.
 #[repr(align(64))]
 struct WorkerRecordState<M> {
     status: ChildStatus,
-    /// Messages that are not in the actor's batch yet.
+    /// Configuration of the current incarnation, with overrides.
+    mailbox: Mailbox,
+    /// Incarnation whose remaining messages are still to be counted.
+    open_incarnation: Option<u64>,
+    /// Actor that has started, and has not failed or stopped.
+    cell: Option<ActorCell>,
+    /// True if handles send to `queue`, and not to ractor's mailbox.
+    uses_queue: bool,
+    /// Messages in ractor's mailbox that are not in the actor's batch yet.
     sent: SentMessages<M>,
+    /// Number of messages that handles have sent to ractor's mailbox, in all incarnations.
+    sent_count: u64,
     /// Value of [`ActorCounts::taken`] when it was last read.
     taken_seen: u64,
-    held: Option<Box<HeldQueue<M>>>,
-    cell: Option<ActorCell>,
-    /// True once the log has a message about an overflow in this incarnation.
-    has_overflowed: bool,
+    recount: Recount,
+    queue: WorkerQueue<M>,
+    stash: VecDeque<QueuedMessage<M>>,
+    /// Actors behind the stable references.
+    references: Vec<ActorCell>,
+    /// True once the log has a line about a single dropped message, since the last start.
+    has_logged_drop: bool,
     /// Last incarnation that has ended with everything that it owned, and its exit reason.
     last_exit: Option<(u64, ExitReason)>,
+    /// Last incarnation that has ended in a handler, and the variant of that message.
+    failed_message: Option<(u64, String)>,
     stats: MailboxStats,
 }
 
 impl<M> WorkerRecordState<M> {
-    /// Returns true if the actor takes no further messages, although it may still handle earlier ones.
-    fn is_ending(&self) -> bool {
-        self.cell.as_ref().is_some_and(|cell| cell.get_status() >= ActorStatus::Draining)
+    /// Returns the number of messages that use the capacity, if so many have left ractor's mailbox.
+    fn waiting(&self, taken: u64) -> usize {
+        let sent = usize::try_from(self.sent_count.saturating_sub(taken)).unwrap_or(usize::MAX);
+        sent + self.queue.used() + self.stash.len()
     }
 
-    const fn refuse_as_unavailable(&mut self, message: M) -> SendError<M> {
+    /// Returns true if the running incarnation takes a message. During a stop, that is only one that continues accepted work.
+    fn accepts(&self, route: &SendRoute) -> bool {
+        let Some(cell) = &self.cell else { return false };
+        if cell.get_status() >= ActorStatus::Draining {
+            return false;
+        }
+        self.status.presence == Availability::Up
+            || matches!(route, SendRoute::StableReference)
+            || current_actor() == Some(cell.get_id().pid())
+    }
+
+    /// Returns the number of messages that are kept for the next incarnation, or `None` if there is no stash.
+    const fn stash_capacity(&self) -> Option<usize> {
+        match (self.status.presence, self.mailbox.absence) {
+            (Availability::Restarting | Availability::Unborn, WhileRestarting::Stash(max)) => {
+                Some(max)
+            }
+            _ => None,
+        }
+    }
+
+    fn refuse_as_unavailable(&mut self, message: M) -> SendError<M> {
+        self.status.close(self.status.incarnation);
         self.stats.unavailable += 1;
         SendError::Unavailable { message, presence: self.status.presence }
+    }
+
+    const fn refuse_as_full(&mut self, message: M, capacity: usize) -> SendError<M> {
+        self.stats.refused += 1;
+        SendError::Full { message, capacity }
+    }
+
+    fn accept(&mut self, message: M, route: &mut SendRoute) -> QueuedMessage<M> {
+        self.stats.accepted += 1;
+        let mut queued = QueuedMessage::new(message, MessageOrigin::Handle);
+        if let SendRoute::WithReceipt(receipt) = route {
+            queued.receipt = receipt.take();
+        }
+        queued
+    }
+
+    /// Ends the stable references. Their remaining messages become dead letters.
+    fn end_references(&mut self) {
+        for reference in self.references.drain(..) {
+            // The program may have stopped the reference.
+            reference.drain().ok();
+        }
+    }
+}
+
+impl<M> Drop for WorkerRecordState<M> {
+    fn drop(&mut self) {
+        self.end_references();
     }
 }
 
@@ -59,14 +143,14 @@ impl<M> WorkerRecordState<M> {
 #[derive(Default)]
 #[repr(align(64))]
 struct ActorCounts {
-    /// Accepted messages that have left ractor's mailbox, in all incarnations.
+    /// Messages of handles that have left ractor's mailbox, in all incarnations.
     taken: AtomicU64,
-    liveness: AtomicU64,
     waiting_senders: AtomicUsize,
+    activity: WorkerActivity,
 }
 
-pub(super) struct WorkerRecord<M> {
-    pub(super) mailbox: Mailbox,
+pub(crate) struct WorkerRecord<M> {
+    pub(super) options: MessageOptions<M>,
     pub(super) position: TreePosition,
     state: Mutex<WorkerRecordState<M>>,
     space: Notify,
@@ -75,20 +159,28 @@ pub(super) struct WorkerRecord<M> {
 }
 
 impl<M> WorkerRecord<M> {
-    pub(super) fn new(mailbox: Mailbox) -> Self {
+    pub(super) fn new(options: MessageOptions<M>) -> Self {
         Self {
-            mailbox: Mailbox { capacity: mailbox.capacity.max(1), ..mailbox },
-            position: TreePosition::default(),
             state: Mutex::new(WorkerRecordState {
                 status: ChildStatus::new(),
-                sent: SentMessages::default(),
-                held: mailbox.takes_back().then(|| Box::new(HeldQueue::new())),
+                mailbox: options.mailbox,
+                open_incarnation: None,
                 cell: None,
+                uses_queue: false,
+                sent: SentMessages::new(),
+                sent_count: 0,
                 taken_seen: 0,
-                has_overflowed: false,
+                recount: Recount::default(),
+                queue: WorkerQueue::new(),
+                stash: VecDeque::new(),
+                references: Vec::new(),
+                has_logged_drop: false,
                 last_exit: None,
+                failed_message: None,
                 stats: MailboxStats::default(),
             }),
+            options,
+            position: TreePosition::default(),
             space: Notify::new(),
             change: Notify::new(),
             counts: ActorCounts::default(),
@@ -99,14 +191,18 @@ impl<M> WorkerRecord<M> {
         self.state.lock().status
     }
 
-    /// Returns the number of messages of handles that the actor has not taken.
-    fn waiting(&self, state: &WorkerRecordState<M>) -> usize {
-        if let Some(held) = &state.held {
-            return held.queue.len();
-        }
+    pub(super) fn mailbox_in_effect(&self) -> Mailbox {
+        self.state.lock().mailbox
+    }
 
-        let taken = self.counts.taken.load(Ordering::SeqCst);
-        usize::try_from(state.stats.accepted.saturating_sub(taken)).unwrap_or(usize::MAX)
+    /// Returns the number of messages that use the capacity.
+    fn waiting(&self, state: &WorkerRecordState<M>) -> usize {
+        state.waiting(self.counts.taken.load(Ordering::SeqCst))
+    }
+
+    /// Returns the number of messages that are known to wait, from any sender.
+    fn len(&self, state: &WorkerRecordState<M>) -> usize {
+        self.waiting(state) + state.queue.len() - state.queue.used()
     }
 
     pub(super) fn stats(&self) -> MailboxStats {
@@ -118,106 +214,59 @@ impl<M> WorkerRecord<M> {
         self.state.lock().cell.clone()
     }
 
-    /// Marks the begin or the end of a handler: the count is odd while one runs.
-    pub(super) fn tick_liveness(&self) {
-        // Only one actor writes, so a plain addition loses nothing.
-        let count = self.counts.liveness.load(Ordering::Relaxed);
-        self.counts.liveness.store(count.wrapping_add(1), Ordering::Relaxed);
+    pub(super) const fn activity(&self) -> &WorkerActivity {
+        &self.counts.activity
+    }
+
+    pub(super) fn queue(&self) -> MappedMutexGuard<'_, WorkerQueue<M>> {
+        MutexGuard::map(self.state.lock(), |state| &mut state.queue)
+    }
+
+    /// Returns true if messages to the `ActorRef` are work of the program, which is finished at a stop and counted at a
+    /// loss. The node's own actors get only timers and wake-ups that way.
+    pub(super) fn owns_all_messages(&self) -> bool {
+        self.options.has_messages
+            && self.position.with_tree().is_some_and(|(path, tree)| tree.is_of_program(&path))
     }
 
     /// Prepares the record for a start at a position in a tree.
-    pub(super) fn prepare(&self, path: &Path, tree: &Arc<SharedTreeContext>) {
+    pub(super) fn prepare(&self, path: &Path, tree: &Arc<SharedTreeContext>, incarnation: u64) {
         self.position.set(path, tree);
-        // The sequences of the last incarnation may have sent messages after its end.
-        self.state.lock().sent = SentMessages::default();
-        // The last incarnation may have ended in the middle of a handler.
-        if self.counts.liveness.load(Ordering::Relaxed) % 2 == 1 {
-            self.tick_liveness();
-        }
+        self.activity().reset();
+        let mailbox = self.options.mailbox;
+
+        let mut state = self.state.lock();
+        state.mailbox = mailbox.capacity(mailbox.capacity.max(1));
+        state.open_incarnation = Some(incarnation);
     }
 
-    /// Returns the number of messages that may be queued at the moment, and the policy for further
-    /// ones. `None` if the child accepts no messages.
-    const fn capacity(&self, presence: Availability) -> Option<(usize, Overflow)> {
-        match (presence, self.mailbox.absence) {
-            (Availability::Up, _) => Some((self.mailbox.capacity, self.mailbox.overflow)),
-            (Availability::Restarting | Availability::Unborn, WhileRestarting::Stash(max)) => {
-                Some((max, Overflow::Refuse))
-            }
-            _ => None,
+    /// Marks the actor as ready for messages.
+    pub(super) fn open(&self, waker: ActorWaker, incarnation: u64) {
+        let mut state = self.state.lock();
+        state.status.open(incarnation);
+        state.cell = Some(waker.actor.clone());
+        state.has_logged_drop = false;
+
+        // An override may have ended the stashing, and no new message must overtake the stash.
+        state.uses_queue = state.mailbox.takes_back() || !state.stash.is_empty();
+        for stashed in std::mem::take(&mut state.stash) {
+            state.queue.push(stashed);
         }
-    }
+        state.queue.open(waker);
 
-    pub(super) fn send(&self, message: M) -> Result<(), SendError<M>>
-    where
-        M: Send + 'static,
-    {
-        let mut locked = self.state.lock();
-        let state = &mut *locked;
-        let is_direct = state.held.is_none() && state.status.presence == Availability::Up;
-        let actor = match &state.cell {
-            Some(actor) if is_direct => actor,
-            _ => return self.hold_or_refuse(locked, message),
-        };
-
-        // The count of taken messages only grows, so an old value can only make the mailbox look
-        // fuller. The actor's cache line is read only in that case.
-        let is_full =
-            |taken| state.stats.accepted.saturating_sub(taken) >= self.mailbox.capacity as u64;
-        if is_full(state.taken_seen) {
-            state.taken_seen = self.counts.taken.load(Ordering::SeqCst);
-            if is_full(state.taken_seen) {
-                return self.hold_or_refuse(locked, message);
-            }
-        }
-
-        if let Err(message) = state.sent.send(actor, message, CountedSender::Handle) {
-            state.status.close(state.status.incarnation);
-            return Err(state.refuse_as_unavailable(message));
-        }
-        state.stats.accepted += 1;
-        Ok(())
-    }
-
-    /// Handles a message that does not go into ractor's mailbox.
-    fn hold_or_refuse(
-        &self,
-        mut state: MutexGuard<'_, WorkerRecordState<M>>,
-        message: M,
-    ) -> Result<(), SendError<M>> {
-        if state.is_ending() {
-            let incarnation = state.status.incarnation;
-            state.status.close(incarnation);
-        }
-        let Some((capacity, overflow)) = self.capacity(state.status.presence) else {
-            return Err(state.refuse_as_unavailable(message));
-        };
-
-        let is_running = state.status.presence == Availability::Up;
-        let admitted = match &mut state.held {
-            Some(held) => admit(&mut held.queue, message, capacity, overflow),
-            None => Err(message),
-        };
-        let displaced = match admitted {
-            Ok(displaced) => displaced,
-            Err(message) => {
-                state.stats.refused += 1;
-                return Err(SendError::Full { message, capacity });
-            }
-        };
-
-        if let Some(held) = &mut state.held {
-            held.deliver(is_running);
-        }
-        state.stats.accepted += 1;
-        state.stats.dead_letters += u64::from(displaced.is_some());
         drop(state);
-        self.discard(displaced, 0, DeadLetterReason::Overflow);
-        Ok(())
+        self.change.notify_waiters();
+    }
+
+    /// Marks the actor as not running for new messages. [`close`](ChildRecord::close) counts the remaining ones.
+    pub(super) fn refuse_messages(&self, incarnation: u64) {
+        let mut state = self.state.lock();
+        state.cell = None;
+        state.status.close(incarnation);
     }
 
     /// Waits until a message is taken out, or the child starts or stops.
-    pub(super) async fn wait_capacity(&self) {
+    pub(super) async fn wait_capacity(&self, route: &SendRoute) {
         // The sender registers before it checks the capacity. So a message that the actor takes
         // either shows in the check, or causes a notification.
         let _waiting = WaitingSender::new(self);
@@ -227,7 +276,7 @@ impl<M> WorkerRecord<M> {
         change.as_mut().enable();
         space.as_mut().enable();
 
-        if !self.has_capacity() {
+        if !self.has_capacity(route) {
             tokio::select! {
                 () = change => {}
                 () = space => {}
@@ -236,9 +285,20 @@ impl<M> WorkerRecord<M> {
     }
 
     /// Returns `false` if the next message would be refused for lack of capacity.
-    fn has_capacity(&self) -> bool {
+    fn has_capacity(&self, route: &SendRoute) -> bool {
         let state = self.state.lock();
-        self.capacity(state.status.presence).is_none_or(|(max, _)| self.waiting(&state) < max)
+        let capacity = if state.accepts(route) {
+            Some(state.mailbox.capacity)
+        } else {
+            state.stash_capacity()
+        };
+        capacity.is_none_or(|capacity| self.waiting(&state) < capacity)
+    }
+
+    pub(super) fn wake_sender(&self) {
+        if self.counts.waiting_senders.load(Ordering::SeqCst) > 0 {
+            self.space.notify_one();
+        }
     }
 
     /// Waits until the child runs in a later incarnation than `incarnation`, and returns that one,
@@ -274,140 +334,273 @@ impl<M> WorkerRecord<M> {
         .await
     }
 
-    /// Drops messages that were accepted and never handled, and reports them with the `lost` ones that ractor drops.
-    ///
-    /// The caller holds no lock: a reply port in a message may wake its caller right here. A
-    /// message that panics in its drop must not prevent the notification of the actor's end.
-    fn discard(
-        &self,
-        messages: impl IntoIterator<Item = M>,
-        lost: usize,
-        reason: DeadLetterReason,
-    ) {
-        let mut count = lost as u64;
-        for message in messages {
-            count += 1;
-            if catch_unwind(AssertUnwindSafe(|| drop(message))).is_err() {
-                tracing::error!("a message panicked while it was dropped");
-            }
+    /// Notes that the actor has taken a message from ractor's mailbox, and handles it at once.
+    pub(super) fn note_taken(&self, expected: &mut ExpectedMessages<M>, message: &M) {
+        if expected.batch.is_empty() {
+            std::mem::swap(&mut expected.batch, &mut self.state.lock().sent);
+        }
+        if expected.remove(message) == MessageOrigin::Handle {
+            self.counts.taken.fetch_add(1, Ordering::SeqCst);
+            self.wake_sender();
+        }
+    }
+
+    /// Moves a message from ractor's mailbox to the queue.
+    pub(super) fn collect(&self, expected: &mut ExpectedMessages<M>, message: M) {
+        let mut state = self.state.lock();
+        if expected.batch.is_empty() {
+            std::mem::swap(&mut expected.batch, &mut state.sent);
         }
 
+        let origin = expected.remove(&message);
+        if origin == MessageOrigin::Handle {
+            self.counts.taken.fetch_add(1, Ordering::SeqCst);
+        }
+        state.recount.was_needed |= origin == MessageOrigin::Ambiguous;
+        state.queue.collect(QueuedMessage::new(message, origin));
+    }
+
+    /// Sends the item of a sequence, past the capacity. The channel gets a value when its handler has succeeded.
+    pub(crate) fn send_item(&self, message: M) -> oneshot::Receiver<()> {
+        let (receipt, handled) = oneshot::channel();
+        let mut state = self.state.lock();
+        if state.open_incarnation.is_some() {
+            let queued = QueuedMessage::new(message, MessageOrigin::Sequence);
+            state.queue.push(QueuedMessage { receipt: Some(receipt), ..queued });
+        } else {
+            drop(state);
+            self.discard_one(message, DeadLetterReason::Ended);
+        }
+        handled
+    }
+
+    /// Makes a graceful stop wait for the calling task, until the returned value is dropped.
+    pub(crate) fn hold_stop(self: &Arc<Self>) -> StopHold<M> {
+        self.queue().senders.tasks += 1;
+        StopHold(Arc::clone(self))
+    }
+
+    /// Notes that a sender of one kind has sent all that a stop has to wait for.
+    pub(super) fn end_sender(&self, kind: fn(&mut PendingSenders) -> &mut usize) {
+        let mut queue = self.queue();
+        let count = kind(&mut queue.senders);
+        // The end of the incarnation resets the count.
+        *count = count.saturating_sub(1);
+        if *count == 0 && queue.stop_deadline().is_some() {
+            queue.note_input();
+            queue.wake();
+        }
+    }
+
+    /// Returns the stable reference with a name, or without one. `spawn` starts its actor if there is none.
+    pub(super) fn reference(
+        &self,
+        name: Option<&str>,
+        spawn: impl FnOnce() -> Result<ActorCell, SpawnErr>,
+    ) -> Result<ActorCell, SpawnErr> {
+        let has_ended = self.has_ended_for_good();
+        let mut state = self.state.lock();
+        state.references.retain(|actor| actor.get_status() < ActorStatus::Draining);
+        if let Some(known) =
+            state.references.iter().find(|actor| actor.get_name().as_deref() == name)
+        {
+            return Ok(known.clone());
+        }
+
+        let actor = spawn()?;
+        state.references.push(actor.clone());
+        if has_ended {
+            state.end_references();
+        }
+        Ok(actor)
+    }
+
+    fn has_ended_for_good(&self) -> bool {
+        match self.status().presence {
+            Availability::Gone => true,
+            Availability::Down => {
+                self.position.with_tree().is_none_or(|(_, tree)| tree.is_stopping())
+            }
+            Availability::Unborn | Availability::Up | Availability::Restarting => false,
+        }
+    }
+
+    pub(super) fn store_failed_message(&self, incarnation: u64, variant: String) {
+        self.state.lock().failed_message = Some((incarnation, variant));
+    }
+
+    /// Counts a refused message as a dead letter.
+    pub(crate) fn discard_refused(&self, refused: SendError<M>) {
+        let reason = match refused {
+            SendError::Full { .. } => DeadLetterReason::Overflow,
+            SendError::Unavailable { .. } => DeadLetterReason::Ended,
+        };
+        self.discard_one(refused.into_message(), reason);
+    }
+
+    /// Drops one of possibly very many messages. Only the first one of an incarnation is logged.
+    pub(crate) fn discard_one(&self, message: M, reason: DeadLetterReason) {
+        let mut state = self.state.lock();
+        state.stats.dead_letters += 1;
+        let is_first = !std::mem::replace(&mut state.has_logged_drop, true);
+        drop(state);
+
+        drop_message(message);
+        if let Some((path, tree)) = self.position.with_tree() {
+            if is_first {
+                tree.log_first_dead_letter(&path, reason);
+            }
+            tree.publish(path, 0, TreeEventKind::DeadLetters { count: 1, reason });
+        }
+    }
+
+    /// Drops the messages that are left at an end, and reports them with the `lost` ones that ractor drops.
+    fn discard_rest(
+        &self,
+        mut state: MutexGuard<'_, WorkerRecordState<M>>,
+        dead: VecDeque<QueuedMessage<M>>,
+        lost: u64,
+    ) {
+        let count = dead.len() as u64 + lost;
+        state.stats.dead_letters += count;
+        drop(state);
+
+        dead.into_iter().for_each(drop_message);
         if count > 0
             && let Some((path, tree)) = self.position.with_tree()
         {
-            let is_repeated_overflow = reason == DeadLetterReason::Overflow
-                && std::mem::replace(&mut self.state.lock().has_overflowed, true);
-            if !is_repeated_overflow {
-                tree.log_dead_letters(&path, count, reason);
-            }
+            tree.log_dead_letters(&path, count);
+            let reason = DeadLetterReason::Ended;
             tree.publish(path, 0, TreeEventKind::DeadLetters { count, reason });
         }
-    }
-
-    /// Marks the actor as ready for messages.
-    pub(super) fn open(&self, cell: &ActorCell, incarnation: u64) {
-        let mut state = self.state.lock();
-        state.status.open(incarnation);
-        state.cell = Some(cell.clone());
-        state.has_overflowed = false;
-        if let Some(held) = &mut state.held {
-            held.open(cell);
-        }
-        drop(state);
         self.change.notify_waiters();
-    }
-
-    /// Notes that the actor has taken a message from ractor's mailbox. Returns the channel of a sequence that waits
-    /// for the end of the handler.
-    pub(super) fn note_taken(
-        &self,
-        batch: &mut SentMessages<M>,
-        message: &M,
-    ) -> Option<oneshot::Sender<()>> {
-        if batch.len() == 0 {
-            std::mem::swap(batch, &mut self.state.lock().sent);
-        }
-
-        let origin = batch.remove(message);
-        self.note_direct_message(origin.is_some());
-        if let CountedSender::Sequence(handled) = origin? {
-            return Some(handled);
-        }
-
-        self.counts.taken.fetch_add(1, Ordering::SeqCst);
-        self.wake_sender();
-        None
-    }
-
-    fn wake_sender(&self) {
-        if self.counts.waiting_senders.load(Ordering::SeqCst) > 0 {
-            self.space.notify_one();
-        }
-    }
-
-    /// Notes that the actor has taken a supervision event, or a message that was not held.
-    pub(super) fn note_direct_message(&self, is_item: bool) {
-        if self.mailbox.takes_back()
-            && let Some(held) = &mut self.state.lock().held
-        {
-            held.note_direct_message(is_item);
-        }
-    }
-
-    /// Returns the held message for a wake-up, if one is due.
-    pub(super) fn take_held(&self, batch: &SentMessages<M>) -> Option<M> {
-        let mut state = self.state.lock();
-        let is_draining = state.is_ending();
-        let items = batch.len() + state.sent.len();
-        let message = state.held.as_mut()?.take(is_draining, items)?;
-        self.wake_sender();
-        Some(message)
-    }
-
-    /// Lets the turn of ractor's mailbox end when the actor finds that mailbox empty.
-    pub(super) fn poll_continue_turn(self: &Arc<Self>, context: &mut Context<'_>) -> Poll<()>
-    where
-        M: Send + 'static,
-    {
-        // Without a budget, the task would not look into the mailbox.
-        drop(ready!(tokio::task::coop::poll_proceed(context)));
-
-        let mut state = self.state.lock();
-        let is_draining = state.is_ending();
-        let position = state.held.as_mut().and_then(|held| held.continue_turn(is_draining));
-        drop(state);
-
-        if let Some(position) = position {
-            let record = Arc::clone(self);
-            after_poll(move || {
-                if let Some(held) = &mut record.state.lock().held {
-                    held.end_turn(position);
-                }
-            });
-        }
-        Poll::Ready(())
     }
 }
 
-/// Sends a message past the limits of the handle, and waits until the actor has handled it. `record` is that of the
-/// actor, if it is supervised. Returns `false` if the actor is ending, or the handler has failed.
-pub(crate) async fn send_and_wait<M: Send + 'static>(
-    record: Option<&dyn ChildRecord>,
-    actor: &ActorRef<M>,
-    message: M,
-) -> bool {
-    let Some(record) =
-        record.and_then(|record| (record as &dyn Any).downcast_ref::<WorkerRecord<M>>())
-    else {
-        tokio::task::coop::consume_budget().await;
-        return actor.send_message(message).is_ok();
-    };
+impl<M: Send + 'static> WorkerRecord<M> {
+    /// Sends a message, and waits for nothing.
+    pub(super) fn try_send(&self, message: M, route: &mut SendRoute) -> Result<(), SendError<M>> {
+        let mut locked = self.state.lock();
+        let state = &mut *locked;
+        let actor = match &state.cell {
+            Some(actor) if state.accepts(route) => actor,
+            _ => return self.stash(state, message, route),
+        };
 
-    let (sender, handled) = oneshot::channel();
-    let refused = record.state.lock().sent.send(actor, message, CountedSender::Sequence(sender));
-    // A refused message is dropped without the lock. Its channel is closed, which ends the wait.
-    drop(refused);
-    handled.await.is_ok()
+        // The count of taken messages only grows, so an old value can only make the mailbox look
+        // fuller. The actor's cache line is read only in that case.
+        let Mailbox { capacity, overflow, .. } = state.mailbox;
+        if state.waiting(state.taken_seen) >= capacity {
+            state.taken_seen = self.counts.taken.load(Ordering::SeqCst);
+        }
+        let is_full = state.waiting(state.taken_seen) >= capacity;
+        if is_full && overflow != Overflow::DropOldest {
+            return Err(state.refuse_as_full(message, capacity));
+        }
+
+        if state.uses_queue || matches!(route, SendRoute::WithReceipt(_)) {
+            let displaced = if is_full { state.queue.remove_oldest() } else { None };
+            let queued = state.accept(message, route);
+            state.queue.push(queued);
+            drop(locked);
+            if let Some(displaced) = displaced {
+                self.discard_one(displaced.message, DeadLetterReason::Overflow);
+            }
+            return Ok(());
+        }
+
+        let variant = discriminant(&message);
+        if let Err(MessagingErr::SendErr(message)) = actor.send_message(message) {
+            return Err(state.refuse_as_unavailable(message));
+        }
+        state.sent.push(variant);
+        state.sent_count += 1;
+        state.stats.accepted += 1;
+        if state.recount.note_sent(capacity) {
+            state.queue.request_count();
+        }
+        Ok(())
+    }
+
+    /// Keeps a message for the next incarnation, if the mailbox is configured so.
+    #[cold]
+    fn stash(
+        &self,
+        state: &mut WorkerRecordState<M>,
+        message: M,
+        route: &mut SendRoute,
+    ) -> Result<(), SendError<M>> {
+        // Only ractor knows of a drain, a stop or a kill by the `ActorRef`.
+        state.status.close(state.status.incarnation);
+        let Some(capacity) = state.stash_capacity() else {
+            return Err(state.refuse_as_unavailable(message));
+        };
+        if self.waiting(state) >= capacity {
+            return Err(state.refuse_as_full(message, capacity));
+        }
+
+        let queued = state.accept(message, route);
+        state.stash.push_back(queued);
+        Ok(())
+    }
+
+    /// Sends a message, and waits as the mailbox is configured. One time limit covers all restarts meanwhile.
+    pub(super) async fn send(&self, message: M, route: &mut SendRoute) -> Result<(), SendError<M>> {
+        let Err(mut error) = self.try_send(message, route) else { return Ok(()) };
+        let Mailbox { absence, overflow, .. } = self.mailbox_in_effect();
+        let bound = match absence {
+            WhileRestarting::Wait(bound) => bound,
+            WhileRestarting::FailFast | WhileRestarting::Stash(_) => Duration::ZERO,
+        };
+        let timeout = tokio::time::sleep(bound);
+        tokio::pin!(timeout);
+
+        loop {
+            match &error {
+                SendError::Full { .. } if overflow == Overflow::Wait => {
+                    self.wait_capacity(route).await
+                }
+                // ractor keeps the messages to an actor that is still starting, and programs rely on that.
+                SendError::Unavailable { presence: Availability::Unborn, .. }
+                    if matches!(route, SendRoute::StableReference) =>
+                {
+                    self.wait_started(0).await;
+                }
+                SendError::Unavailable {
+                    presence: Availability::Restarting | Availability::Unborn,
+                    ..
+                } if !bound.is_zero() => {
+                    tokio::select! {
+                        biased;
+                        _ = self.wait_started(0) => {}
+                        () = &mut timeout => return Err(error),
+                    }
+                }
+                SendError::Full { .. } | SendError::Unavailable { .. } => return Err(error),
+            }
+
+            error = match self.try_send(error.into_message(), route) {
+                Ok(()) => return Ok(()),
+                Err(error) => error,
+            };
+        }
+    }
+}
+
+/// Drops a message. A panic in its drop must not prevent the notification of the actor's end.
+fn drop_message<T>(message: T) {
+    if catch_unwind(AssertUnwindSafe(|| drop(message))).is_err() {
+        tracing::error!("a message panicked while it was dropped");
+    }
+}
+
+/// Task of an incarnation for which a graceful stop waits.
+pub(crate) struct StopHold<M>(Arc<WorkerRecord<M>>);
+
+impl<M> Drop for StopHold<M> {
+    fn drop(&mut self) {
+        self.0.end_sender(|senders| &mut senders.tasks);
+    }
 }
 
 /// Sender that waits for capacity, counted while it does.
@@ -435,30 +628,62 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
         self.state.lock().status.failures = Some(failures);
     }
 
+    fn stop_gracefully(&self, finish_within: Duration) -> bool {
+        if !self.owns_all_messages() {
+            return false;
+        }
+        let mut locked = self.state.lock();
+        let state = &mut *locked;
+        if state.cell.is_none() {
+            return false;
+        }
+
+        let has_time = !finish_within.is_zero();
+        state.references.retain(|actor| actor.get_status() < ActorStatus::Draining);
+        if has_time
+            && !state.references.is_empty()
+            && let Some((_, tree)) = self.position.with_tree()
+        {
+            state.queue.senders.references = state.references.len();
+            for reference in &state.references {
+                tree.wake_ups.waker(reference.clone()).wake();
+            }
+        }
+
+        let deadline = deadline_after(TokioClock.now(), finish_within);
+        state.status.close(state.status.incarnation);
+        state.queue.request_stop(deadline, has_time && self.options.stop_message.is_some());
+        drop(locked);
+        self.change.notify_waiters();
+        true
+    }
+
+    fn abort_handler(&self) -> bool {
+        self.owns_all_messages() && self.activity().abort()
+    }
+
     fn close(&self, incarnation: u64) {
         let mut state = self.state.lock();
-        if state.status.incarnation != incarnation || state.cell.is_none() {
+        if state.open_incarnation.take_if(|open| *open == incarnation).is_none() {
             return;
         }
         state.cell = None;
         state.status.close(incarnation);
 
-        let kept = match self.mailbox.absence {
-            WhileRestarting::Stash(max) if state.status.presence == Availability::Restarting => max,
-            WhileRestarting::Stash(_) | WhileRestarting::FailFast | WhileRestarting::Wait(_) => 0,
-        };
-        let dead = state.held.as_mut().map(|held| held.close(kept)).unwrap_or_default();
+        // Only messages of handles are stashed. The others, such as timers, are meant for this incarnation.
+        let mut queue = std::mem::replace(&mut state.queue, WorkerQueue::new());
+        let (mut kept, mut dead): (VecDeque<_>, VecDeque<_>) = std::iter::from_fn(|| queue.pop())
+            .partition(|queued| queued.origin == MessageOrigin::Handle);
+        kept.append(&mut state.stash);
+        let kept_len = state.stash_capacity().unwrap_or(0).min(kept.len());
+        dead.extend(kept.drain(kept_len..));
+        state.stash = kept;
 
         // ractor drops the messages in its mailbox. They count as taken, so that the next
         // incarnation has the whole capacity.
-        let lost = if state.held.is_some() { 0 } else { self.waiting(&state) };
-        state.sent = SentMessages::default();
-        self.counts.taken.store(state.stats.accepted, Ordering::SeqCst);
-        state.stats.dead_letters += (dead.len() + lost) as u64;
-        drop(state);
-
-        self.discard(dead, lost, DeadLetterReason::Ended);
-        self.change.notify_waiters();
+        let lost = state.sent_count - self.counts.taken.swap(state.sent_count, Ordering::SeqCst);
+        state.sent = SentMessages::new();
+        self.discard_rest(state, dead, lost);
     }
 
     fn store_exit(&self, incarnation: u64, reason: &ExitReason) {
@@ -477,32 +702,67 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
             return;
         }
 
-        let dead = match &mut state.held {
-            Some(held) if next != ChildFate::Restarting => held.close(0),
-            _ => VecDeque::new(),
-        };
-        state.stats.dead_letters += dead.len() as u64;
-        drop(state);
-
-        self.discard(dead, 0, DeadLetterReason::Ended);
-        self.change.notify_waiters();
+        let is_restarting = next == ChildFate::Restarting;
+        let dead = if is_restarting { VecDeque::new() } else { std::mem::take(&mut state.stash) };
+        let has_references = !state.references.is_empty();
+        self.discard_rest(state, dead, 0);
+        if has_references && self.has_ended_for_good() {
+            self.state.lock().end_references();
+        }
     }
 
     fn liveness_count(&self) -> u64 {
-        self.counts.liveness.load(Ordering::Relaxed)
+        self.activity().liveness()
     }
 
-    fn last_queued(&self, tree: u64) -> Option<u64> {
-        let MailboxStats { waiting, accepted, .. } = self.stats();
-        let is_in_tree = || self.position.with_tree().is_some_and(|(_, own)| own.id == tree);
-        (waiting > 0 && is_in_tree()).then_some(accepted)
+    fn load(&self) -> Option<WorkerLoad> {
+        if !self.options.has_messages {
+            return None;
+        }
+        let activity = self.activity();
+        let busy_actor = if activity.is_busy() { self.cell() } else { None };
+        let busy_for = busy_actor
+            .map(|actor| activity.waited().unwrap_or_else(|| blocked_for(actor.get_id().pid())));
+
+        let state = self.state.lock();
+        let capacity = state.mailbox.capacity;
+        Some(WorkerLoad {
+            mailbox_len: self.len(&state),
+            capacity,
+            handled: activity.handled(),
+            busy_for,
+        })
+    }
+
+    fn request_count(&self) {
+        let mut state = self.state.lock();
+        if self.options.has_messages && state.cell.is_some() && self.activity().is_busy() {
+            state.queue.request_count();
+        }
+    }
+
+    fn is_counting(&self) -> bool {
+        self.queue().is_counting()
+    }
+
+    fn failed_message(&self, incarnation: u64) -> Option<String> {
+        let (failed, variant) = self.state.lock().failed_message.clone()?;
+        (failed == incarnation).then_some(variant)
+    }
+
+    fn is_worker_of(&self, tree: u64) -> bool {
+        self.position.with_tree().is_some_and(|(_, own)| own.id == tree)
+    }
+
+    fn last_queued(&self) -> Option<u64> {
+        let len = self.len(&self.state.lock()) as u64;
+        (len > 0).then(|| self.activity().handled() + len)
     }
 
     fn has_handled(&self, number: u64) -> bool {
         let state = self.state.lock();
-        let taken = state.stats.accepted - self.waiting(&state) as u64;
         // The last message that the actor has taken may still be in its handler.
-        let is_busy = state.cell.is_some() && self.liveness_count() % 2 == 1;
-        taken > number || (taken == number && !is_busy)
+        let is_busy = state.cell.is_some() && self.activity().is_busy();
+        self.activity().handled() > number || (!is_busy && self.len(&state) == 0)
     }
 }

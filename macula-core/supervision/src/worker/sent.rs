@@ -1,79 +1,125 @@
-//! Count of the messages that wait in ractor's mailbox.
+//! Count of the messages of handles in ractor's mailbox, between two collections.
 //!
-//! ractor's mailbox has no length, and does not say who sent a message. Messages arrive in the order of their sends, and
-//! those that bypass the handle arrive in between. So the next message is the oldest counted one if it has the same
-//! variant. A message of that variant that has bypassed the handle is counted in its place.
+//! That mailbox has no length, and does not say who sent a message. Messages arrive in the order of their sends. So a
+//! message whose variant differs from that of the oldest listed one is from an `ActorRef`. A message of the same variant
+//! may be either, and is counted in place of the listed one. The count is then too low, until a collection reads the
+//! mailbox. [`Recount`] decides how soon that is.
 //!
-//! The actor takes the list of counted messages in batches, so it seldom shares a lock with senders.
+//! The actor takes the list in batches, so it seldom shares a lock with senders.
 
 use std::collections::VecDeque;
 use std::mem::{Discriminant, discriminant};
+use std::time::{Duration, Instant};
 
-use ractor::{ActorCell, MessagingErr};
-use tokio::sync::oneshot;
+use crate::clock::{Clock as _, TokioClock};
+
+/// Time for one message above which a collection adds little to its cost.
+const SLOW_MESSAGE: Duration = Duration::from_micros(20);
+
+/// Maximum number of collections in a row that are left out for speed.
+const SKIPPED_MAX: u32 = 32;
 
 /// Sender of a message.
-pub(super) enum CountedSender {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MessageOrigin {
     Handle,
-    /// A sequence, which continues when the message was handled, and ends if the channel is dropped.
-    Sequence(oneshot::Sender<()>),
+    /// A handle or an `ActorRef`: the message is not listed, but handles send its variant too.
+    Ambiguous,
+    ActorRef,
+    Sequence,
 }
 
-/// Consecutive messages of one variant. Only those of handles share an entry.
+impl MessageOrigin {
+    pub(super) const fn uses_capacity(self) -> bool {
+        matches!(self, Self::Handle | Self::Ambiguous)
+    }
+}
+
+/// Consecutive messages of one variant.
 struct SentRun<M> {
     variant: Discriminant<M>,
-    sender: CountedSender,
     len: usize,
 }
 
-/// Messages of handles and sequences in ractor's mailbox, the oldest first.
+/// Messages of handles in ractor's mailbox, the oldest first.
 pub(super) struct SentMessages<M>(VecDeque<SentRun<M>>);
 
-impl<M> Default for SentMessages<M> {
-    fn default() -> Self {
+impl<M> SentMessages<M> {
+    pub(super) const fn new() -> Self {
         Self(VecDeque::new())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn push(&mut self, variant: Discriminant<M>) {
+        match self.0.back_mut() {
+            Some(last) if last.variant == variant => last.len += 1,
+            _ => self.0.push_back(SentRun { variant, len: 1 }),
+        }
     }
 }
 
-impl<M> SentMessages<M> {
-    /// Returns the number of entries. Each message of a sequence has its own.
-    pub(super) fn len(&self) -> usize {
-        self.0.len()
+/// The actor's part of the list.
+pub(super) struct ExpectedMessages<M> {
+    pub(super) batch: SentMessages<M>,
+    /// Variants that handles have sent to this incarnation.
+    variants: Vec<Discriminant<M>>,
+}
+
+impl<M> ExpectedMessages<M> {
+    pub(super) const fn new() -> Self {
+        Self { batch: SentMessages::new(), variants: Vec::new() }
     }
 
-    /// Sends and lists a message. Returns the message if the actor is ending.
-    pub(super) fn send(
-        &mut self,
-        actor: &ActorCell,
-        message: M,
-        sender: CountedSender,
-    ) -> Result<(), M>
-    where
-        M: Send + 'static,
-    {
-        let variant = discriminant(&message);
-        if let Err(MessagingErr::SendErr(message)) = actor.send_message(message) {
-            return Err(message);
-        }
+    /// Removes a message that the actor has taken, if it is listed, and returns its sender.
+    pub(super) fn remove(&mut self, message: &M) -> MessageOrigin {
+        let variant = discriminant(message);
+        let Some(oldest) = self.batch.0.front_mut().filter(|run| run.variant == variant) else {
+            let is_shared = self.variants.contains(&variant);
+            return if is_shared { MessageOrigin::Ambiguous } else { MessageOrigin::ActorRef };
+        };
 
-        match (self.0.back_mut(), sender) {
-            (Some(last @ SentRun { sender: CountedSender::Handle, .. }), CountedSender::Handle)
-                if last.variant == variant =>
-            {
-                last.len += 1;
-            }
-            (_, sender) => self.0.push_back(SentRun { variant, sender, len: 1 }),
-        }
-        Ok(())
-    }
-
-    /// Removes a message that the actor has taken. Returns `None` if the message was not listed.
-    pub(super) fn remove(&mut self, message: &M) -> Option<CountedSender> {
-        let oldest = self.0.front_mut().filter(|run| run.variant == discriminant(message))?;
         oldest.len -= 1;
-        match oldest.len {
-            0 => self.0.pop_front().map(|run| run.sender),
-            _ => Some(CountedSender::Handle),
+        if oldest.len == 0 {
+            self.batch.0.pop_front();
+            if !self.variants.contains(&variant) {
+                self.variants.push(variant);
+            }
         }
+        MessageOrigin::Handle
+    }
+}
+
+/// Schedule of the collections that correct the count: one for each `capacity` messages of handles.
+///
+/// A collection doubles the cost of a trivial message. So most are left out for a fast actor whose count was always right.
+#[derive(Default)]
+pub(super) struct Recount {
+    sent: usize,
+    skipped: u32,
+    last: Option<Instant>,
+    /// True once a collection has found an ambiguous message.
+    pub(super) was_needed: bool,
+}
+
+impl Recount {
+    /// Notes a message of a handle. Returns true if a collection is due.
+    #[inline]
+    pub(super) fn note_sent(&mut self, capacity: usize) -> bool {
+        self.sent += 1;
+        self.sent > capacity && self.end_period()
+    }
+
+    fn end_period(&mut self) -> bool {
+        let now = TokioClock.now();
+        let sent = u32::try_from(std::mem::take(&mut self.sent)).unwrap_or(u32::MAX);
+        let is_slow = self.last.is_none_or(|last| now - last >= SLOW_MESSAGE * sent);
+        self.last = Some(now);
+
+        let is_due = self.was_needed || is_slow || self.skipped >= SKIPPED_MAX;
+        self.skipped = if is_due { 0 } else { self.skipped + 1 };
+        is_due
     }
 }

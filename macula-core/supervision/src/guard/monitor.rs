@@ -1,0 +1,157 @@
+//! The monitor of a tree, which receives what ractor tells only to monitors.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use ractor::{
+    Actor, ActorCell, ActorId, ActorProcessingErr, ActorRef, ActorStatus, SupervisionEvent,
+};
+
+use crate::exit::ExitReason;
+use crate::path::Path;
+
+use super::ExitState;
+use super::cause::StopContext;
+
+/// Monitor that receives the text with which ractor stopped an actor.
+///
+/// ractor sends the text only to monitors, in the event at the end of a graceful stop. One monitor
+/// serves a whole tree. It belongs to no supervisor, so that it receives events while they are busy
+/// stopping.
+#[derive(Clone)]
+pub(crate) struct StopReasonMonitor {
+    cell: ActorCell,
+    pending: Arc<PendingExits>,
+}
+
+/// Actors whose exits are awaited. `None` after the monitor has stopped.
+type PendingExits = Mutex<Option<BTreeMap<ActorId, AwaitedExit>>>;
+
+enum AwaitedExit {
+    /// Stop of a worker, whose end waits for the text.
+    Worker(Arc<ExitState>, StopContext),
+    /// Exit of an actor below the linked actors of a worker.
+    Nested(Weak<ExitState>),
+    /// End of a linked actor that drains at the stop of the worker with this path.
+    Drain(Path),
+}
+
+impl StopReasonMonitor {
+    /// # Errors
+    ///
+    /// If the runtime is shutting down.
+    pub(crate) async fn start() -> Result<Self, ExitReason> {
+        let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
+        let state = StopReasonMonitorState(Arc::clone(&pending));
+        let (actor, task) = Actor::spawn(None, StopReasonMonitorActor, state)
+            .await
+            .map_err(|error| ExitReason::from_error(&error))?;
+        drop(task);
+        Ok(Self { cell: actor.get_cell(), pending })
+    }
+
+    /// Waits for the text of an actor that has begun to stop.
+    ///
+    /// An actor that stops after its whole tree has ended is not waited for.
+    pub(crate) fn await_text(&self, actor: &ActorCell, end: &Arc<ExitState>, context: StopContext) {
+        let mut pending = self.pending.lock();
+        let Some(exits) = pending.as_mut() else {
+            drop(pending);
+            end.record(ExitReason::Shutdown);
+            return;
+        };
+
+        end.exit.lock().text_pending = true;
+        exits.insert(actor.get_id(), AwaitedExit::Worker(Arc::clone(end), context));
+        drop(pending);
+
+        self.cell.monitor(actor.clone());
+    }
+
+    /// Notes a failure of `actor` as a possible cause of its owner's end.
+    pub(super) fn watch_linked(&self, actor: ActorCell, owner: &Arc<ExitState>) {
+        self.watch(actor, AwaitedExit::Nested(Arc::downgrade(owner)));
+    }
+
+    /// Logs a failure of `actor`, whose owner handles no events any more.
+    pub(super) fn watch_drain(&self, actor: ActorCell, owner: &ExitState) {
+        self.watch(actor, AwaitedExit::Drain(owner.path().clone()));
+    }
+
+    fn watch(&self, actor: ActorCell, exit: AwaitedExit) {
+        let mut pending = self.pending.lock();
+        let Some(exits) = pending.as_mut() else { return };
+
+        // An actor that is stopping may have sent its last event, so its entry would stay.
+        self.cell.monitor(actor.clone());
+        if actor.get_status() < ActorStatus::Stopping {
+            exits.insert(actor.get_id(), exit);
+        }
+    }
+
+    pub(crate) fn stop(&self) {
+        self.cell.stop(None);
+    }
+}
+
+/// State of the monitor. Its drop ends the wait of all exits, because no further text arrives.
+struct StopReasonMonitorState(Arc<PendingExits>);
+
+impl Drop for StopReasonMonitorState {
+    fn drop(&mut self) {
+        let exits = self.0.lock().take();
+        for exit in exits.unwrap_or_default().into_values() {
+            if let AwaitedExit::Worker(end, context) = exit {
+                end.record_text(Some("actor_task_cancelled"), context);
+            }
+        }
+    }
+}
+
+struct StopReasonMonitorActor;
+
+impl Actor for StopReasonMonitorActor {
+    type Msg = ();
+    type State = StopReasonMonitorState;
+    type Arguments = StopReasonMonitorState;
+
+    async fn pre_start(
+        &self,
+        _myself: ActorRef<()>,
+        state: StopReasonMonitorState,
+    ) -> Result<StopReasonMonitorState, ActorProcessingErr> {
+        Ok(state)
+    }
+
+    async fn handle_supervisor_evt(
+        &self,
+        _myself: ActorRef<()>,
+        event: SupervisionEvent,
+        state: &mut StopReasonMonitorState,
+    ) -> Result<(), ActorProcessingErr> {
+        let (actor, outcome) = match &event {
+            SupervisionEvent::ActorTerminated(actor, _, text) => (actor, Ok(text.as_deref())),
+            SupervisionEvent::ActorFailed(actor, error) => (actor, Err(error)),
+            _ => return Ok(()),
+        };
+
+        let exit = state.0.lock().as_mut().and_then(|exits| exits.remove(&actor.get_id()));
+        match (exit, outcome) {
+            // The reason of a worker's failure is recorded where it happens.
+            (Some(AwaitedExit::Worker(end, context)), text) => {
+                end.record_text(text.unwrap_or_default(), context)
+            }
+            (Some(AwaitedExit::Nested(owner)), Err(error)) => {
+                if let Some(owner) = owner.upgrade() {
+                    owner.note_nested_failure(actor, ExitReason::from_error(&**error));
+                }
+            }
+            (Some(AwaitedExit::Drain(path)), Err(error)) => {
+                tracing::warn!(%path, linked = ?actor, %error, "a linked actor has failed at the stop, and dropped its messages");
+            }
+            (None, _) | (Some(_), Ok(_)) => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,300 @@
+//! Messages of one incarnation that wait outside of ractor's mailbox.
+//!
+//! ractor's mailbox cannot be counted, gives no message back, and does not report that one was handled. This queue does.
+//! A *collection* moves all of ractor's mailbox into the queue, and then adds the messages that were sent to the queue
+//! itself. Each wake-up of the actor takes one [`QueueStep`], so a stop or a kill takes effect between any two messages.
+//!
+//! Invariants:
+//!
+//! - `collected` is older than all messages in ractor's mailbox. While it has any, arrivals go to its end.
+//! - A message leaves `incoming` only after those that were in ractor's mailbox at its send, unless the actor drains.
+//! - While the running actor has a step to take, `is_active` is true: a wake-up is on its way, or follows the handler.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use ractor::ActorStatus;
+use tokio::sync::oneshot;
+use tracing::Span;
+
+use crate::clock::{Clock as _, TokioClock};
+use crate::wake_up::{ActorWaker, EmptyCheck};
+
+use super::sent::MessageOrigin;
+
+/// Maximum number of collections in a stop that find only messages which the actor may have caused itself. An actor that
+/// keeps sending to itself would otherwise use the whole time of each stop.
+const STOP_ROUNDS_MAX: u32 = 128;
+
+pub(super) struct QueuedMessage<M> {
+    pub(super) message: M,
+    pub(super) origin: MessageOrigin,
+    pub(super) span: Span,
+    /// Channel that gets a value when the handler has succeeded.
+    pub(super) receipt: Option<oneshot::Sender<()>>,
+}
+
+impl<M> QueuedMessage<M> {
+    pub(super) fn new(message: M, origin: MessageOrigin) -> Self {
+        Self { message, origin, span: Span::current(), receipt: None }
+    }
+}
+
+/// Action of the actor after a wake-up.
+pub(super) enum QueueStep<M> {
+    /// Handle a message, and then call [`WorkerQueue::end_handler`].
+    Handle(QueuedMessage<M>),
+    /// Pass each message to [`WorkerQueue::collect`], until the next wake-up.
+    Collect,
+    /// Handle messages as they arrive.
+    Idle,
+    /// Handle messages as they arrive, and wake up at the deadline of the stop.
+    WaitUntil(Instant),
+    /// Handle the message that asks the actor to stop, and then call [`WorkerQueue::end_handler`].
+    AskToStop,
+    Stop,
+}
+
+/// State of the message with which a worker is asked to stop itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StopMessage {
+    None,
+    Due,
+    Sent,
+}
+
+struct GracefulStop {
+    deadline: Instant,
+    rounds: u32,
+    message: StopMessage,
+}
+
+/// Numbers of the tasks from which a stop expects further messages.
+#[derive(Default, Clone, Copy)]
+pub(super) struct PendingSenders {
+    /// Piped futures, and sequences that have an item.
+    pub(super) tasks: usize,
+    /// Stable references that may have messages.
+    pub(super) references: usize,
+}
+
+pub(super) struct WorkerQueue<M> {
+    collected: VecDeque<QueuedMessage<M>>,
+    incoming: VecDeque<QueuedMessage<M>>,
+    /// Number of messages in both lists that use the capacity.
+    used: usize,
+    /// `None` until the actor has started.
+    waker: Option<ActorWaker>,
+    is_active: bool,
+    wants_count: bool,
+    collection: Option<EmptyCheck>,
+    /// Number of incoming messages that are older than the current attempt of the collection.
+    due: usize,
+    stop: Option<GracefulStop>,
+    pub(super) senders: PendingSenders,
+}
+
+impl<M> WorkerQueue<M> {
+    pub(super) fn new() -> Self {
+        Self {
+            collected: VecDeque::new(),
+            incoming: VecDeque::new(),
+            used: 0,
+            waker: None,
+            is_active: false,
+            wants_count: false,
+            collection: None,
+            due: 0,
+            stop: None,
+            senders: PendingSenders::default(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.collected.len() + self.incoming.len()
+    }
+
+    pub(super) const fn used(&self) -> usize {
+        self.used
+    }
+
+    /// Returns true from a request for a count until the end of its collection.
+    pub(super) const fn is_counting(&self) -> bool {
+        self.wants_count
+    }
+
+    pub(super) fn stop_deadline(&self) -> Option<Instant> {
+        self.stop.as_ref().map(|stop| stop.deadline)
+    }
+
+    /// Returns true if the actor has got its stop message, or should have.
+    pub(super) fn awaits_own_stop(&self) -> bool {
+        self.stop.as_ref().is_some_and(|stop| stop.message != StopMessage::None)
+    }
+
+    /// Begins the delivery to the actor.
+    pub(super) fn open(&mut self, waker: ActorWaker) {
+        self.waker = Some(waker);
+        if !self.incoming.is_empty() {
+            self.wake();
+        }
+    }
+
+    /// Makes the actor take a step before its next message.
+    pub(super) fn wake(&mut self) {
+        if !self.is_active
+            && let Some(waker) = &self.waker
+        {
+            self.is_active = true;
+            waker.wake();
+        }
+    }
+
+    pub(super) fn request_count(&mut self) {
+        self.wants_count = true;
+        self.wake();
+    }
+
+    pub(super) fn request_stop(&mut self, deadline: Instant, has_message: bool) {
+        let message = if has_message { StopMessage::Due } else { StopMessage::None };
+        self.stop = Some(GracefulStop { deadline, rounds: 0, message });
+        // An attempt that has begun may have missed messages that are older than the stop.
+        self.note_input();
+        self.wake();
+    }
+
+    /// Adds a message that was sent to this queue.
+    pub(super) fn push(&mut self, queued: QueuedMessage<M>) {
+        self.used += usize::from(queued.origin.uses_capacity());
+        self.incoming.push_back(queued);
+        self.wake();
+    }
+
+    /// Adds a message from ractor's mailbox.
+    pub(super) fn collect(&mut self, queued: QueuedMessage<M>) {
+        self.used += usize::from(queued.origin.uses_capacity());
+        self.collected.push_back(queued);
+        self.note_input();
+    }
+
+    /// Notes that ractor's mailbox may have messages, whatever the current attempt of a collection finds.
+    pub(super) fn note_input(&mut self) {
+        if let Some(check) = &mut self.collection {
+            check.note_input();
+        }
+    }
+
+    /// Removes the oldest message of a handle.
+    pub(super) fn remove_oldest(&mut self) -> Option<QueuedMessage<M>> {
+        let oldest = [&mut self.collected, &mut self.incoming].into_iter().find_map(|list| {
+            let position = list.iter().position(|queued| queued.origin.uses_capacity())?;
+            list.remove(position)
+        })?;
+        self.used -= 1;
+        Some(oldest)
+    }
+
+    /// Removes the next message, without regard to ractor's mailbox.
+    pub(super) fn pop(&mut self) -> Option<QueuedMessage<M>> {
+        let next = self.collected.pop_front().or_else(|| self.incoming.pop_front())?;
+        self.used -= usize::from(next.origin.uses_capacity());
+        Some(next)
+    }
+
+    /// Returns the action for a wake-up.
+    pub(super) fn step(&mut self) -> QueueStep<M> {
+        // A draining actor ends when ractor's mailbox is empty, so that mailbox has to come last.
+        let status = self.waker.as_ref().map(|waker| waker.actor.get_status());
+        if status == Some(ActorStatus::Draining) {
+            self.collection = None;
+            self.wants_count = false;
+            self.is_active = self.len() > 0;
+            return self.pop().map_or(QueueStep::Idle, QueueStep::Handle);
+        }
+
+        // A stop that gives up collects once more, so that all lost messages are counted.
+        let gives_up = self
+            .stop
+            .as_ref()
+            .is_some_and(|stop| stop.rounds > STOP_ROUNDS_MAX || TokioClock.now() >= stop.deadline);
+        let needs_messages = self.collected.is_empty() && self.has_work();
+        match &self.collection {
+            Some(check) if check.is_done() => self.end_collection(),
+            Some(_) => return self.attempt_collection(),
+            None if self.wants_count || gives_up || needs_messages => {
+                return self.attempt_collection();
+            }
+            None => return self.next_collected(),
+        }
+
+        if gives_up {
+            return QueueStep::Stop;
+        }
+        self.step_of_stop().unwrap_or_else(|| self.next_collected())
+    }
+
+    /// Continues after the handler of a step. Returns true if arriving messages still have to be collected.
+    pub(super) fn end_handler(&mut self) -> bool {
+        self.is_active = false;
+        if self.has_work() {
+            self.wake();
+        }
+        !self.collected.is_empty()
+    }
+
+    fn has_work(&self) -> bool {
+        self.len() > 0 || self.wants_count || self.stop.is_some()
+    }
+
+    fn attempt_collection(&mut self) -> QueueStep<M> {
+        if let Some(waker) = &self.waker {
+            self.collection.get_or_insert_default().attempt(waker);
+        }
+        self.due = self.incoming.len();
+        QueueStep::Collect
+    }
+
+    fn end_collection(&mut self) {
+        self.collection = None;
+        self.wants_count = false;
+        let due = self.due.min(self.incoming.len());
+        self.collected.extend(self.incoming.drain(..due));
+    }
+
+    fn next_collected(&mut self) -> QueueStep<M> {
+        if self.collected.is_empty() && !self.incoming.is_empty() {
+            return self.attempt_collection();
+        }
+        self.is_active = !self.collected.is_empty();
+        self.pop().map_or(QueueStep::Idle, QueueStep::Handle)
+    }
+
+    /// Returns the action of a stop after a collection, or `None` if a message comes first.
+    fn step_of_stop(&mut self) -> Option<QueueStep<M>> {
+        let is_empty = self.len() == 0;
+        let has_handle_messages =
+            self.collected.iter().any(|queued| queued.origin == MessageOrigin::Handle);
+        let stop = self.stop.as_mut()?;
+
+        // The first round has the messages to the `ActorRef` that are older than the stop.
+        let has_older_messages =
+            has_handle_messages || self.senders.references > 0 || (stop.rounds == 0 && !is_empty);
+        if stop.message == StopMessage::Due && !has_older_messages {
+            stop.message = StopMessage::Sent;
+            return Some(QueueStep::AskToStop);
+        }
+
+        if !is_empty {
+            let is_expected = self.senders.references > 0 || stop.message == StopMessage::Sent;
+            stop.rounds += u32::from(!is_expected);
+            return None;
+        }
+
+        let has_senders = self.senders.tasks + self.senders.references > 0;
+        if has_senders || stop.message != StopMessage::None {
+            self.is_active = false;
+            return Some(QueueStep::WaitUntil(stop.deadline));
+        }
+        Some(QueueStep::Stop)
+    }
+}

@@ -1,6 +1,6 @@
 //! The context that all actors of one tree share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -9,6 +9,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::broadcast;
 
 use crate::clock::{Clock, TokioClock, millis};
+use crate::load::LoadMeter;
 use crate::path::Path;
 use crate::random::SeededRng;
 use crate::stopping::{DrainHold, DrainSignal};
@@ -24,6 +25,9 @@ use super::supervisor::SupervisorRecord;
 /// Maximum number of events that a receiver may be behind. A slower one loses the oldest, and
 /// learns how many.
 const EVENTS_LEN_MAX: usize = 4096;
+
+/// Maximum number of crash reports whose message variants are stored.
+const VARIANTS_LEN_MAX: usize = 1024;
 
 /// Number of the next tree.
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
@@ -48,6 +52,14 @@ pub struct TreeEnvironment {
     pub program: Option<tokio::runtime::Handle>,
 }
 
+/// Message variant of a published crash report. Programs construct [`Event`] and [`CrashReport`], so neither can get a field.
+struct ReportedVariant {
+    at_ms: u64,
+    path: Path,
+    incarnation: u64,
+    variant: String,
+}
+
 /// Context that all actors of one tree share.
 pub(super) struct SharedTreeContext {
     /// Number of the tree, unique in the process.
@@ -57,6 +69,10 @@ pub(super) struct SharedTreeContext {
     pub(super) wake_ups: Arc<WakeUpSources>,
     /// `None` after the end of the tree, which closes all receivers.
     events: RwLock<Option<broadcast::Sender<Event>>>,
+    /// Variants of the latest crash reports, the newest first.
+    variants: Mutex<VecDeque<ReportedVariant>>,
+    /// Series of a node's metrics. The lock is held for a whole sample, so that samples keep their order.
+    pub(super) load_meter: tokio::sync::Mutex<LoadMeter>,
     pub(super) overrides: RwLock<Arc<Overrides>>,
     entropy: Mutex<SeededRng>,
     supervisors: Mutex<BTreeMap<Path, Arc<SupervisorRecord>>>,
@@ -94,6 +110,8 @@ impl SharedTreeContext {
             environment,
             stop_reasons: StopReasonMonitor::start().await?,
             events: RwLock::new(Some(broadcast::Sender::new(EVENTS_LEN_MAX))),
+            variants: Mutex::default(),
+            load_meter: tokio::sync::Mutex::default(),
             overrides: RwLock::new(Arc::new(options.overrides)),
             entropy: Mutex::new(options.entropy.unwrap_or_else(SeededRng::from_process)),
             supervisors: Mutex::new(BTreeMap::new()),
@@ -195,8 +213,8 @@ impl SharedTreeContext {
         }
     }
 
-    /// Logs and publishes a crash report.
-    pub(super) fn report(&self, report: CrashReport) {
+    /// Logs and publishes a crash report, with the variant of the message that the child was handling.
+    pub(super) fn report(&self, report: CrashReport, variant: Option<String>) {
         if self.ends_start(&report) {
             tracing::debug!(
                 offender = %report.offender.path,
@@ -209,6 +227,7 @@ impl SharedTreeContext {
                 context = %report.context,
                 offender = %report.offender.path,
                 incarnation = report.offender.incarnation,
+                message_variant = variant.as_deref(),
                 reason = %report.reason,
                 "child failed"
             );
@@ -216,11 +235,45 @@ impl SharedTreeContext {
             if !matches!(report.reason, ExitReason::Panic { .. }) {
                 print_without_log(format_args!("{report}"));
             }
+            if let Some(variant) = &variant {
+                print_without_log(format_args!("{} was handling {variant}", report.offender.path));
+            }
         }
 
         let path = report.offender.path.clone();
         let incarnation = report.offender.incarnation;
-        self.publish(path, incarnation, TreeEventKind::Report(report));
+        let events = self.events.read();
+        let Some(events) = events.as_ref().filter(|events| events.receiver_count() > 0) else {
+            return;
+        };
+        let at_ms = millis(TokioClock.since_epoch());
+
+        // The variant is stored first, because a receiver may ask for it at once.
+        if let Some(variant) = variant {
+            let mut variants = self.variants.lock();
+            variants.truncate(VARIANTS_LEN_MAX - 1);
+            variants.push_front(ReportedVariant {
+                at_ms,
+                path: path.clone(),
+                incarnation,
+                variant,
+            });
+        }
+        drop(events.send(Event { at_ms, path, incarnation, what: TreeEventKind::Report(report) }));
+    }
+
+    /// Returns the message variant of an event that is a crash report.
+    pub(super) fn message_variant(&self, event: &Event) -> Option<String> {
+        let Event { at_ms, path, incarnation, what: TreeEventKind::Report(_) } = event else {
+            return None;
+        };
+        let variants = self.variants.lock();
+        let reported = variants.iter().find(|reported| {
+            reported.at_ms == *at_ms
+                && reported.incarnation == *incarnation
+                && reported.path == *path
+        });
+        reported.map(|reported| reported.variant.clone())
     }
 
     /// Releases everything after the end of the root.

@@ -55,7 +55,8 @@ pub enum TreeEventKind {
 /// Crash report of a child: OTP's supervisor report, in one structured form.
 ///
 /// Its texts are bounded: a reason's by [`REASON_LEN_MAX`](super::exit::REASON_LEN_MAX), a path's
-/// by the depth of the tree.
+/// by the depth of the tree. [`Observer::message_variant`](crate::Observer::message_variant) names the message that the
+/// child was handling.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct CrashReport {
     /// The supervisor that reports.

@@ -156,7 +156,7 @@ impl Shared {
             restarts: 0,
         };
         let context = ReportContext::ChildTerminated;
-        tree.report(CrashReport { supervisor, context, reason, offender });
+        tree.report(CrashReport { supervisor, context, reason, offender }, None);
     }
 }
 

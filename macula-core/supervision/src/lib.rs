@@ -146,7 +146,7 @@
 //! is replaced; clean-up that also runs after a panic or a kill ([`Worker::on_exit`]); partitions
 //! ([`PartitionSupervisor`]), tasks ([`Worker::task`], [`TaskSupervisor`]), pools ([`WorkerPool`]),
 //! policy by path ([`Overrides`]), a stream of [`Event`]s and a snapshot of the tree
-//! ([`RunningTree::snapshot`]).
+//! ([`RunningTree::snapshot`]) and of its mailboxes ([`RunningTree::actor_loads`]).
 //!
 //! # Limits of a kill
 //!
@@ -195,6 +195,7 @@ pub mod exit;
 mod forward;
 mod guard;
 mod handlers;
+mod load;
 pub mod machine;
 mod mailbox;
 pub mod metrics;
@@ -230,6 +231,7 @@ pub use event::{CrashReport, Event, TreeEventKind};
 pub use exit::{ExitReason, Ignore};
 pub use forward::{ActorRefExt, IntoStream};
 pub use guard::{current_path, path_of};
+pub use load::ActorLoad;
 pub use mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting};
 pub use overrides::{BackoffOverride, Override, Overrides, PolicySource, PolicyValue};
 pub use partition::{PARTITIONS_MAX, PartitionError, PartitionSupervisor, Partitions};
@@ -253,6 +255,7 @@ pub use {
     child::ChildSpecInternals,
     context::TreeEnvironment,
     handlers::{HandlerPermit, HandlerTasks},
+    load::LoadSeries,
     supervisor::{ObserverInternals, RunningTreeInternals, SupervisorInternals},
     watchdog::StopWatchdog,
     worker::{HandleInternals, background, catch_panic, watched},

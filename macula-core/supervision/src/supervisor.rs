@@ -5,6 +5,7 @@ mod handle;
 mod launch;
 mod machine;
 mod record;
+mod sample;
 mod tree;
 
 use std::fmt::Debug;

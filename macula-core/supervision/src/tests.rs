@@ -9,6 +9,7 @@ mod ledger;
 mod linked;
 mod mailboxes;
 mod ownership;
+mod load;
 mod pauses;
 mod policies;
 mod supervisors;

@@ -6,8 +6,9 @@ use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::MissedTickBehavior;
 
-use super::{Metric, MetricKind};
+use super::{Metric, MetricKind, gauge_value};
 use crate::event::DeadLetterReason;
+use crate::load::LoadMeter;
 use crate::path::{ChildId, Path};
 use crate::proto::LifecycleChange;
 use crate::{ChildState, Event, Observer, RunningTree, TreeEventKind, TreeNode};
@@ -27,7 +28,16 @@ crate::metrics! {
     Counter DEAD_LETTERS = "macula_supervision_dead_letters_total";
     /// Time from the failure of an actor to its next start.
     Histogram RECOVERY = "macula_supervision_recovery_seconds";
+    /// Messages that wait in mailboxes, by actor.
+    pub Gauge MAILBOX = "macula_supervision_mailbox_messages";
+    /// Messages whose handlers have begun, by actor.
+    pub Counter MESSAGES = "macula_supervision_messages_total";
+    /// Longest time for which a current handler has run, by actor.
+    pub Gauge BUSY = "macula_supervision_busy_seconds";
 }
+
+/// Label of a load: the path of a worker, or of the dynamic supervisor above it.
+pub const ACTOR: &str = "actor";
 
 /// Label that names an actor.
 pub const CHILD: &str = "child";
@@ -68,6 +78,7 @@ impl RunningTree {
         let mut events = self.events();
         async move {
             let mut counter = EventCounter::default();
+            let mut meter = LoadMeter::default();
             let mut samples = tokio::time::interval(SAMPLE_INTERVAL);
             samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let label = |path: &Path| static_part(&observer, path).to_string();
@@ -77,12 +88,30 @@ impl RunningTree {
                     event = events.recv() => match event {
                         Ok(event) => counter.count(&event, label, || label(&event.path)),
                         Err(RecvError::Lagged(_missed)) => {}
-                        Err(RecvError::Closed) => return record_actors("root", None),
+                        Err(RecvError::Closed) => break,
                     },
-                    _ = samples.tick() => record_actors("root", observer.snapshot().await.as_ref()),
+                    _ = samples.tick() => {
+                        record_actors("root", observer.snapshot().await.as_ref());
+                        observer.sample(&mut meter).await;
+                        record_loads(&meter);
+                    }
                 }
             }
+
+            // A tree that has ended has no actors and no load.
+            record_actors("root", None);
+            meter.begin();
+            record_loads(&meter);
         }
+    }
+}
+
+/// Records a sample. The crate `metrics` cannot end a series, so the gauges of a removed worker become zero.
+fn record_loads(meter: &LoadMeter) {
+    for (label, series) in meter.series() {
+        metrics::gauge!(MAILBOX, ACTOR => label.clone()).set(gauge_value(series.mailbox_len));
+        metrics::counter!(MESSAGES, ACTOR => label.clone()).increment(series.new_messages);
+        metrics::gauge!(BUSY, ACTOR => label.clone()).set(series.busy_for.as_secs_f64());
     }
 }
 

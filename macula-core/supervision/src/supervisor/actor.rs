@@ -23,7 +23,7 @@ use crate::proto::{
 use crate::record::{Availability, ChildRecord};
 
 use super::machine::SharedMachine;
-use super::record::{PendingAdminRequests, SupervisorRecord};
+use super::record::{ChildListing, PendingAdminRequests, SupervisorRecord};
 
 /// Actor that runs the state machine of a supervisor.
 pub(super) type SupervisorActor = MachineActor<SharedMachine, SupervisorEffects, TokioClock>;
@@ -163,6 +163,12 @@ impl SupervisorEffects {
             self.record.children.add(ChildSpec { id: Some(id.clone()), ..child });
         }
 
+        if let Some(listing) = request.listing {
+            let entry = |child: &ChildEntry| (child.id.clone(), Arc::clone(&child.record));
+            let children = self.children.values().map(entry).collect();
+            drop(listing.send(ChildListing { path: self.path.clone(), children }));
+        }
+
         // The caller may have stopped waiting.
         drop(request.reply.send(reply));
     }
@@ -175,7 +181,7 @@ impl SupervisorEffects {
     }
 
     fn report(&self, context: ReportContext, reason: ExitReason, child: &ChildInfo) {
-        self.tree.report(CrashReport {
+        let report = CrashReport {
             supervisor: self.path.clone(),
             context,
             reason,
@@ -186,7 +192,10 @@ impl SupervisorEffects {
                 incarnation: child.incarnation,
                 restarts: child.restarts,
             },
-        });
+        };
+        let entry = self.children.get(&child.key);
+        let variant = entry.and_then(|entry| entry.record.failed_message(child.incarnation));
+        self.tree.report(report, variant);
     }
 
     fn finish(&mut self, reason: ExitReason) {

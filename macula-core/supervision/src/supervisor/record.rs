@@ -12,7 +12,7 @@ use crate::child::{ChildSpec, Launcher};
 use crate::context::TreePosition;
 use crate::driver::InputQueue;
 use crate::error::AdminError;
-use crate::path::ChildId;
+use crate::path::{ChildId, Path};
 use crate::policy::SupervisorFlags;
 use crate::proto::{
     AdminReply, AdminRequestId, ChildFate, FailureRow, Input, Request, SupervisorMachine,
@@ -205,13 +205,33 @@ impl RunningSupervisor {
         new_child: Option<ChildSpec>,
     ) -> Result<oneshot::Receiver<AdminReply>, AdminError> {
         let (sender, reply) = oneshot::channel();
-        let ticket = self.requests.add(PendingAdminRequest { reply: sender, new_child })?;
+        let pending = PendingAdminRequest { reply: sender, new_child, listing: None };
+        let ticket = self.requests.add(pending)?;
         if let Err(_full) = self.inputs.try_push(Input::Request { ticket, request }) {
             drop(self.requests.take(ticket));
             return Err(AdminError::Busy);
         }
         Ok(reply)
     }
+
+    /// Requests the records of the children. The channel closes if the supervisor ends first.
+    pub(super) fn list(&self) -> oneshot::Receiver<ChildListing> {
+        let (sender, listing) = oneshot::channel();
+        let (reply, _unused) = oneshot::channel();
+        let pending = PendingAdminRequest { reply, new_child: None, listing: Some(sender) };
+        if let Ok(ticket) = self.requests.add(pending) {
+            // An overloaded supervisor must be visible too, and a sample adds only one request.
+            self.inputs.push_unbounded(Input::Request { ticket, request: Request::Count });
+        }
+        listing
+    }
+}
+
+/// Records of the children of one supervisor.
+pub(super) struct ChildListing {
+    /// Path of the supervisor.
+    pub(super) path: Path,
+    pub(super) children: Vec<(ChildId, Arc<dyn ChildRecord>)>,
 }
 
 /// Requests that wait for their replies.
@@ -224,6 +244,8 @@ pub(super) struct PendingAdminRequests {
 pub(super) struct PendingAdminRequest {
     pub(super) reply: oneshot::Sender<AdminReply>,
     pub(super) new_child: Option<ChildSpec>,
+    /// Receives the records of the children, which the state machine does not know.
+    pub(super) listing: Option<oneshot::Sender<ChildListing>>,
 }
 
 impl PendingAdminRequests {

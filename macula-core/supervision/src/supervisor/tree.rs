@@ -1,5 +1,6 @@
 //! A running tree, as its creator and tools see it.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use crate::error::{AdminError, TreeRunError};
 use crate::event::{Event, TreeEventKind};
 use crate::exit::ExitReason;
 use crate::guard::records_below;
+use crate::load::{ActorLoad, LoadMeter, LoadSeries};
 use crate::os::StopSignals;
 use crate::overrides::{Overrides, PolicyValue};
 use crate::path::Path;
@@ -23,7 +25,7 @@ use crate::record::Availability;
 use crate::watchdog::StopWatchdog;
 
 use super::handle::SupervisorHandle;
-use super::machine;
+use super::{machine, sample};
 
 /// Timeout for the response of one supervisor to a snapshot.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,6 +77,17 @@ impl RunningTree {
     /// Returns the current state of all actors in the tree.
     pub async fn snapshot(&self) -> TreeNode {
         TreeNode::root(&self.handle).with_children(Arc::clone(&self.tree)).await
+    }
+
+    /// Measures the rates of messages for a period, and returns the load of each actor with a mailbox.
+    ///
+    /// Supervisors and tasks have no entry, nor have the children of a supervisor that does not respond within a second.
+    ///
+    /// # Cancel safety
+    ///
+    /// Nothing is lost if the future is dropped.
+    pub async fn actor_loads(&self, period: Duration) -> BTreeMap<Path, ActorLoad> {
+        sample::measure(&self.tree, period).await
     }
 
     /// Returns a view of the tree that does not keep it in memory.
@@ -291,6 +304,27 @@ impl Observer {
         let root = TreeNode::root(&self.supervisor(&Path::root())?);
         Some(root.with_children(tree).await)
     }
+
+    /// Returns the loads as [`RunningTree::actor_loads`] does. A tree that has ended has none.
+    pub async fn actor_loads(&self, period: Duration) -> BTreeMap<Path, ActorLoad> {
+        let Some(tree) = self.0.upgrade() else { return BTreeMap::new() };
+        sample::measure(&tree, period).await
+    }
+
+    /// Returns the variant of the message that the child of a crash report was handling, without its content.
+    ///
+    /// Returns `None` for other events, for a failure outside of a handler, and after 1,024 further crash reports.
+    #[must_use]
+    pub fn message_variant(&self, event: &Event) -> Option<String> {
+        self.0.upgrade()?.message_variant(event)
+    }
+
+    /// Adds a sample of the tree to a meter.
+    pub(crate) async fn sample(&self, meter: &mut LoadMeter) {
+        if let Some(tree) = self.0.upgrade() {
+            sample::update(&tree, meter).await;
+        }
+    }
 }
 
 /// Methods of [`Observer`] for the other crates of Macula.
@@ -299,6 +333,9 @@ pub trait ObserverInternals {
     /// Returns true if a running supervisor lists a child that a path or a pattern fits.
     #[must_use]
     fn lists(&self, pattern: &Path) -> bool;
+
+    /// Takes a sample of the loads, and returns the series of the existing workers by their labels.
+    fn load_series(&self) -> BoxFuture<'_, BTreeMap<String, LoadSeries>>;
 }
 
 impl ObserverInternals for Observer {
@@ -308,6 +345,16 @@ impl ObserverInternals for Observer {
             .iter()
             .filter_map(|record| record.machine())
             .any(|machine| machine.lock().lists(pattern))
+    }
+
+    fn load_series(&self) -> BoxFuture<'_, BTreeMap<String, LoadSeries>> {
+        Box::pin(async move {
+            let Some(tree) = self.0.upgrade() else { return BTreeMap::new() };
+            let mut meter = tree.load_meter.lock().await;
+            self.sample(&mut meter).await;
+            meter.remove_unused();
+            meter.series().clone()
+        })
     }
 }
 

@@ -21,8 +21,9 @@ mod tests;
 mod tiers;
 mod voter;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -33,9 +34,9 @@ use macula_core::identity::NodeId;
 use macula_core::path::Path;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{
-    AdminError, BlockingDetector, ChildSpec, Event, ExitReason, Handle, RunningTree, StartedChild,
-    Supervisor, SupervisorHandle, SupervisorInternals as _, TreeEnvironment, TreeNode, TreeOptions,
-    Worker,
+    ActorLoad, AdminError, BlockingDetector, ChildSpec, Event, ExitReason, Handle, RunningTree,
+    StartedChild, Supervisor, SupervisorHandle, SupervisorInternals as _, TreeEnvironment,
+    TreeNode, TreeOptions, Worker,
 };
 use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
@@ -715,6 +716,19 @@ impl Node {
     /// Returns a snapshot of the supervision tree.
     pub async fn snapshot(&self) -> TreeNode {
         self.0.root.snapshot().await
+    }
+
+    /// Measures the rates of messages for a period, and returns the load of each actor with a mailbox.
+    pub async fn actor_loads(&self, period: Duration) -> BTreeMap<Path, ActorLoad> {
+        self.0.root.actor_loads(period).await
+    }
+
+    /// Returns the variant of the message that the child of a crash report was handling, without its content.
+    ///
+    /// Returns `None` for other [events](Self::events), for a failure outside of a handler, and after 1,024 further reports.
+    #[must_use]
+    pub fn message_variant(&self, event: &Event) -> Option<String> {
+        self.0.root.observer().message_variant(event)
     }
 
     /// Returns whether the node is ready, and its findings. The check waits for no disk and no other node.

@@ -135,10 +135,10 @@ enum Command {
     /// Show whether a running node is ready. Exits with 1 if it is not.
     #[command(after_help = "Example:\n  macula status --config mesh/one")]
     Status(TargetArgs),
-    /// Show the supervision tree of a running node: each actor, its state and its restarts.
+    /// Show the supervision tree of a running node: each actor, its state, its restarts and its load.
     #[command(after_help = "Examples:\n  macula tree\n  macula tree --watch")]
     Tree(operate::TreeArgs),
-    /// Watch a running node on the whole terminal: rates, failures, members and events.
+    /// Watch a running node on the whole terminal: rates, failures, mailboxes, members and events.
     ///
     /// The key `q` ends the command.
     #[command(after_help = "Example:\n  macula top --config mesh/one")]

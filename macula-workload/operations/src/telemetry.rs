@@ -27,3 +27,4 @@ pub use recorder::{AlreadyInstalled, install};
 #[doc(hidden)]
 pub use recorder::{declared, set_recording};
 pub(crate) use recorder::{render, upkeep};
+pub(crate) use supervision::render_loads;

@@ -57,12 +57,13 @@
 
 #[doc(inline)]
 pub use macula_core::supervision::{
-    ActorCallError, ActorRefExt, AdminError, AutoShutdown, Availability, Backoff, ChildCounts,
-    ChildInfo, ChildKind, ChildSpec, ChildState, Event, ExitReason, Handle, Ignore, Init,
-    IntoStream, Mailbox, MailboxStats, Overflow, PartitionError, PartitionSupervisor, Partitions,
-    PoolError, PoolHandle, Restart, SendError, Shutdown, Start, StartContext, StartError,
-    StartedChild, Strategy, Supervisor, SupervisorHandle, Target, Task, TaskStream, TaskSupervisor,
-    Tasks, TreeEventKind, TreeNode, WhileRestarting, Worker, WorkerPool, with_state,
+    ActorCallError, ActorLoad, ActorRefExt, AdminError, AutoShutdown, Availability, Backoff,
+    ChildCounts, ChildInfo, ChildKind, ChildSpec, ChildState, Event, ExitReason, Handle, Ignore,
+    Init, IntoStream, Mailbox, MailboxStats, Overflow, PartitionError, PartitionSupervisor,
+    Partitions, PoolError, PoolHandle, Restart, SendError, Shutdown, Start, StartContext,
+    StartError, StartedChild, Strategy, Supervisor, SupervisorHandle, Target, Task, TaskStream,
+    TaskSupervisor, Tasks, TreeEventKind, TreeNode, WhileRestarting, Worker, WorkerPool,
+    with_state,
 };
 #[doc(no_inline)]
 pub use macula_core::supervision::{

@@ -133,6 +133,7 @@ impl AdminInterfaces {
     pub(super) fn observe(context: &NodeContext, root: &RunningTree) {
         let members = context.mesh.membership().events();
         let entities = context.entities.clone();
+        context.events.set_tree(root.observer());
         let recording = context
             .events
             .clone()

@@ -2,6 +2,7 @@
 //!
 //! The crate is a part of the command, and any release may change it. Programs use [`macula_workload`].
 
+pub mod loads;
 pub mod os;
 pub mod output;
 pub mod process;

@@ -2,12 +2,13 @@
 
 use clap::ValueEnum;
 use macula_workload::supervision::policy::ChildKind;
-use macula_workload::supervision::{ChildState, TreeNode};
+use macula_workload::supervision::{ActorLoad, ChildState, TreeNode};
 use std::cmp::Reverse;
 
+use crate::loads::{LoadTable, format_busy, format_mailbox, format_rate};
 use crate::output::is_terminal;
 
-/// Maximum number of children that a folded supervisor shows. Failing and restarted ones are preferred.
+/// Maximum number of children that a folded supervisor shows. Failing, loaded and restarted ones are preferred.
 const CHILDREN_SHOWN_MAX: usize = 20;
 
 /// Use of colour in the output.
@@ -69,28 +70,46 @@ impl AnsiStyle {
 
     /// Returns a tree with one line for each actor. Large supervisors are folded, unless `shows_all` is true.
     pub fn tree(self, root: &TreeNode, shows_all: bool) -> String {
-        let children_max = if shows_all { usize::MAX } else { CHILDREN_SHOWN_MAX };
-        self.subtree(root, None, children_max).join("\n")
+        self.tree_with_loads(root, &LoadTable::default(), shows_all)
     }
 
-    fn subtree(self, node: &TreeNode, purpose: Option<&str>, children_max: usize) -> Vec<String> {
+    /// Returns a [tree](Self::tree) with the loads of its actors.
+    pub fn tree_with_loads(self, root: &TreeNode, loads: &LoadTable, shows_all: bool) -> String {
+        let children_max = if shows_all { usize::MAX } else { CHILDREN_SHOWN_MAX };
+        self.subtree(root, loads, None, children_max).join("\n")
+    }
+
+    fn subtree(
+        self,
+        node: &TreeNode,
+        loads: &LoadTable,
+        purpose: Option<&str>,
+        children_max: usize,
+    ) -> Vec<String> {
         let name = match node.kind {
             ChildKind::Supervisor => self.bold(node.path.name()),
             ChildKind::Worker => node.path.name().to_owned(),
         };
         let purpose = purpose.map(|purpose| self.dim(&format!(": {purpose}"))).unwrap_or_default();
-        let mut lines = vec![format!("{name} {}{purpose}", self.describe(node))];
+        let load = loads.by_path().get(node.path.as_str());
+        let load = load.map(|load| format!(", {}", self.describe_load(load))).unwrap_or_default();
+        let mut lines = vec![format!("{name} {}{load}{purpose}", self.describe(node))];
 
-        // Select the failing children, then the most restarted ones, and show them in their own
-        // order.
+        // Select the failing children, then those with most unfinished messages, then the most restarted ones,
+        // and show them in their own order.
         let mut children: Vec<_> = node.children.iter().enumerate().collect();
-        children
-            .sort_by_cached_key(|(_, child)| (child.is_healthy(), Reverse(restarts_within(child))));
+        children.sort_by_cached_key(|(_, child)| {
+            (
+                child.is_healthy(),
+                Reverse(unfinished_within(child, loads)),
+                Reverse(restarts_within(child)),
+            )
+        });
         let folded = children.split_off(children_max.min(children.len()));
         children.sort_by_key(|(index, _)| *index);
 
         let subtree = |(_, child): (_, &TreeNode)| {
-            self.subtree(child, purpose_in_election(node, child), children_max)
+            self.subtree(child, loads, purpose_in_election(node, child), children_max)
         };
         let mut blocks: Vec<_> = children.into_iter().map(subtree).collect();
         if !folded.is_empty() {
@@ -108,6 +127,12 @@ impl AnsiStyle {
             lines.extend(prefixes.zip(block).map(|(prefix, line)| format!("{prefix}{line}")));
         }
         lines
+    }
+
+    fn describe_load(self, load: &ActorLoad) -> String {
+        let busy = format_busy(load).map(|time| format!(", busy {time}")).unwrap_or_default();
+        let text = format!("mailbox {}, {} msg/s{busy}", format_mailbox(load), format_rate(load));
+        if load.mailbox_len > 0 { self.yellow(&text) } else { self.dim(&text) }
     }
 
     fn describe(self, node: &TreeNode) -> String {
@@ -168,18 +193,44 @@ fn restarts_within(node: &TreeNode) -> u64 {
     node.children.iter().map(restarts_within).fold(node.restarts, u64::saturating_add)
 }
 
+/// Returns the messages that wait or are in a handler, of an actor and of all actors below it.
+fn unfinished_within(node: &TreeNode, loads: &LoadTable) -> usize {
+    let load = loads.by_path().get(node.path.as_str());
+    let own =
+        load.map_or(0, |load| load.mailbox_len.saturating_add(usize::from(load.busy_ms.is_some())));
+    node.children
+        .iter()
+        .map(|child| unfinished_within(child, loads))
+        .fold(own, usize::saturating_add)
+}
+
 #[cfg(test)]
 mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
     use macula_workload::supervision::TreeNode;
     use serde_json::{Value, json};
 
-    use super::{AnsiStyle, Color};
+    use super::{AnsiStyle, Color, LoadTable};
 
     fn node(path: &str, children: &[Value]) -> Value {
         json!({
             "path": path, "kind": "supervisor", "state": "running", "restart": "permanent",
             "dynamic": false, "incarnation": 1, "restarts": 0, "children": children,
         })
+    }
+
+    #[test]
+    fn folded_tree_keeps_child_with_waiting_messages() {
+        let mut children: Vec<_> =
+            (0..30).map(|number| node(&format!("a/{number}"), &[])).collect();
+        children[29]["load"] = json!({
+            "mailbox_len": 7, "mailbox_capacity": 16, "messages": 1, "messages_per_s": 0.0, "busy_ms": 2_500,
+        });
+        let (response, mut loads) = (node("a", &children), LoadTable::default());
+        loads.update(&response, TokioClock.now());
+        let tree: TreeNode = serde_json::from_value(response).unwrap();
+        let text = AnsiStyle::new(Color::Never).tree_with_loads(&tree, &loads, false);
+        assert!(text.contains("─ 29 running, mailbox 7/16, 0 msg/s, busy 2s\n"), "{text}");
     }
 
     #[test]

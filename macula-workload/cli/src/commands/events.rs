@@ -123,9 +123,11 @@ fn format_actor_event(event: &Value) -> Option<String> {
     if let Some(letters) = event.pointer("/what/dead_letters") {
         return Some(format!("{path} {} messages were not handled", number(letters, "count")));
     }
-    // A crash report follows the event with the same reason.
-    if event.pointer("/what/report").is_some() {
-        return None;
+    // A crash report follows the event with the same reason, and adds only the message. The report of a meltdown repeats that.
+    if let Some(report) = event.pointer("/what/report") {
+        let variant = event.get("message_variant")?.as_str()?;
+        return (string(report, "context") != "meltdown")
+            .then(|| format!("{path} was handling {variant}"));
     }
 
     let Some(lifecycle) = event.pointer("/what/life") else { return Some(event.to_string()) };

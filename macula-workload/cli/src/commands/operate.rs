@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::escape;
+use macula_terminal::loads::LoadTable;
 use macula_workload::ErrorCode;
 use macula_workload::admin::op::node::{FeatureStatus, FindingFields, NodeStatus};
 use macula_workload::admin::op::tree::{CancelledDrain, DrainResult, PolicyInEffect};
@@ -145,9 +147,11 @@ pub(super) fn actor_path(text: &str) -> Result<Path, InvalidId> {
 
 pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
     let style = AnsiStyle::new(args.color);
+    let mut loads = LoadTable::default();
     loop {
-        let root: TreeNode = serde_json::from_value(send(&args.target, op::Tree {})?)
-            .map_err(anyhow::Error::from)?;
+        let response = send(&args.target, op::Tree {})?;
+        loads.update(&response, TokioClock.now());
+        let root: TreeNode = serde_json::from_value(response).map_err(anyhow::Error::from)?;
         let path = args.path.clone().unwrap_or_default();
         let missing = format!("no actor has the path {path}: `macula tree` lists the paths");
         let tree = root.find(&path).ok_or_else(|| not_found(&args.target, missing))?;
@@ -158,6 +162,7 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
 
         if args.target.json {
             let mut json = serde_json::json!(tree);
+            loads.add_to(&mut json);
             if let (Some(fields), Some(policy)) = (json.as_object_mut(), policy) {
                 fields.insert("policy".to_owned(), serde_json::json!(policy.policy));
             }
@@ -166,7 +171,7 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), CommandFailure> {
             if args.watch && is_terminal() {
                 clear()?;
             }
-            print_styled(&style.tree(tree, args.all))?;
+            print_styled(&style.tree_with_loads(tree, &loads, args.all))?;
             if let Some(policy) = policy {
                 let columns = ["key", "value", "source"];
                 policy.print(&args.target, |policy| {

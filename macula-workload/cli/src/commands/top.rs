@@ -7,6 +7,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_terminal::loads::{LoadTable, format_busy, format_mailbox, format_rate};
 use macula_workload::admin::op::mesh::{ConnectionList, PeerList};
 use macula_workload::admin::op::node::{MetricsText, NodeStatus};
 use macula_workload::admin::{AdminRequest, op};
@@ -85,6 +86,7 @@ struct LastResponses {
     connections: ConnectionList,
     events: Value,
     tree: Option<TreeNode>,
+    loads: LoadTable,
 }
 
 pub(super) fn run(target: &TargetArgs) -> Result<(), CommandFailure> {
@@ -95,7 +97,7 @@ pub(super) fn run(target: &TargetArgs) -> Result<(), CommandFailure> {
         CounterRate::new("key-value requests", "macula_kv_requests_total", ""),
     ];
     // Before the terminal is taken: an error is printed as everywhere.
-    let mut responses = poll_node(target, &mut rates)?;
+    let mut responses = poll_node(target, &mut rates, LoadTable::default())?;
     let reason = "`macula top` needs a terminal: use `macula status`, `macula tree` and `macula events` in scripts";
     ensure_usage(is_terminal() && std::io::stdin().is_terminal(), reason)?;
 
@@ -105,13 +107,14 @@ pub(super) fn run(target: &TargetArgs) -> Result<(), CommandFailure> {
         if terminal.wait_for_quit(REFRESH_INTERVAL)? {
             return Ok(());
         }
-        responses = poll_node(target, &mut rates)?;
+        responses = poll_node(target, &mut rates, responses.loads)?;
     }
 }
 
 fn poll_node(
     target: &TargetArgs,
     rates: &mut [CounterRate],
+    mut loads: LoadTable,
 ) -> Result<LastResponses, CommandFailure> {
     // Only numbers of this text are shown, and escaping would join its lines.
     let MetricsText { text } = read(&send(target, AdminRequest::from(op::Metrics {}))?)?;
@@ -119,13 +122,15 @@ fn poll_node(
     rates.iter_mut().for_each(|rate| rate.take(text.as_deref().unwrap_or_default(), now));
 
     let send = |request: AdminRequest| send(target, request).map(|response| escaped(&response));
-    Ok(LastResponses {
-        status: read(&send(op::Status {}.into())?)?,
-        peers: read(&send(op::Peers {}.into())?)?,
-        connections: read(&send(op::Connections {}.into())?)?,
-        events: send(op::RecentEvents {}.into())?,
-        tree: serde_json::from_value(send(op::Tree {}.into())?).ok(),
-    })
+    let status = read(&send(op::Status {}.into())?)?;
+    let peers = read(&send(op::Peers {}.into())?)?;
+    let connections = read(&send(op::Connections {}.into())?)?;
+    let events = send(op::RecentEvents {}.into())?;
+
+    let tree = send(op::Tree {}.into())?;
+    loads.update(&tree, TokioClock.now());
+    let tree = serde_json::from_value(tree).ok();
+    Ok(LastResponses { status, peers, connections, events, tree, loads })
 }
 
 /// Draws a picture of this width and height.
@@ -137,8 +142,10 @@ fn draw(
     // A column separates panels side by side. The header and the footer take a row each.
     let series = width.saturating_sub(3) / 4;
     let half = width.saturating_sub(1) / 2;
-    let middle = height.saturating_sub(SERIES_HEIGHT + 2) / 2;
-    let below = height.saturating_sub(SERIES_HEIGHT + 2 + middle);
+    let free = height.saturating_sub(SERIES_HEIGHT + 2);
+    let loads = draw_loads(&responses.loads, width, free.div_ceil(3));
+    let middle = free.saturating_sub(loads.len()).div_ceil(2);
+    let below = free.saturating_sub(loads.len() + middle);
 
     let latest = list(&responses.events, "events").iter().rev().filter_map(line).take(below);
     let latest = latest.map(|event| StyledRow::new(Style::PLAIN, event)).collect();
@@ -149,6 +156,7 @@ fn draw(
         draw_actors(responses.tree.as_ref(), half, middle),
         draw_members(responses, half, middle),
     ]));
+    rows.extend(loads);
     rows.extend(panel(" latest events ", latest, width, below));
     rows.push(StyledRow::new(Style::DIM, " q quits"));
     rows
@@ -174,6 +182,37 @@ fn draw_rate(rate: &CounterRate, width: usize) -> Vec<StyledRow> {
     let values: Vec<u64> = latest.rev().copied().collect();
     let title = format!(" {} {now}/s ", rate.title);
     panel(&title, bars(&values, SERIES_HEIGHT - 2), width, SERIES_HEIGHT)
+}
+
+/// Draws the actors of the program, those with the highest load first. Without such actors there is no panel.
+fn draw_loads(loads: &LoadTable, width: usize, height_max: usize) -> Vec<StyledRow> {
+    let mut all: Vec<_> =
+        loads.by_path().iter().filter(|(path, _)| path.starts_with("workload/")).collect();
+    if all.is_empty() {
+        return Vec::new();
+    }
+    all.sort_by_key(|(_, load)| std::cmp::Reverse(load.sort_key()));
+
+    // The path gets the width that the frame and the other columns leave.
+    let path_width = width.saturating_sub(42);
+    let row = |style, texts: [&str; 4]| {
+        cells(
+            style,
+            texts,
+            [Some(path_width), Some(15), Some(9), Some(12)],
+            width.saturating_sub(2),
+        )
+    };
+    let mut rows = vec![row(Style::DIM, ["actor", "mailbox", "msg/s", "busy"])];
+    for (path, load) in all.into_iter().take(height_max) {
+        let style =
+            if load.mailbox_len < load.mailbox_capacity { Style::PLAIN } else { Style::RED };
+        let path = screen::cut_start(path, path_width);
+        let busy = format_busy(load).unwrap_or_default();
+        rows.push(row(style, [&path, &format_mailbox(load), &format_rate(load), &busy]));
+    }
+    let height = height_max.min(rows.len() + 2);
+    panel(" busiest actors ", rows, width, height)
 }
 
 /// Draws the actors that do not run, and then those with the most restarts.
@@ -259,7 +298,7 @@ fn draw_members(responses: &LastResponses, width: usize, height: usize) -> Vec<S
 /// Returns what the command draws first, on a terminal that is large enough for all of it.
 #[cfg(test)]
 pub(super) fn drawn(target: &TargetArgs) -> String {
-    let responses = poll_node(target, &mut []).unwrap();
+    let responses = poll_node(target, &mut [], LoadTable::default()).unwrap();
     screen::plain(&draw((400, 60), &responses, &[]))
 }
 
@@ -270,7 +309,27 @@ mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
     use serde_json::json;
 
-    use super::{CounterRate, draw_actors, draw_rate, screen, sum};
+    use super::{CounterRate, LoadTable, draw_actors, draw_loads, draw_rate, screen, sum};
+
+    #[test]
+    fn loads_begin_with_longest_mailbox() {
+        let actor = |path: &str, waiting: u64| {
+            let load = json!({
+                "mailbox_len": waiting, "mailbox_capacity": 16, "messages": 9, "messages_per_s": 12.0, "busy_ms": 80,
+            });
+            json!({ "path": path, "load": load })
+        };
+        let mut loads = LoadTable::default();
+        assert!(draw_loads(&loads, 80, 4).is_empty());
+        let tree = json!({ "children": [actor("workload/a", 1), actor("workload/b", 7)] });
+        loads.update(&tree, TokioClock.now());
+        let shown = screen::plain(&draw_loads(&loads, 80, 4));
+        let words = shown.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(
+            words.contains("workload/b 7/16 12 80ms") && !words.contains("workload/a"),
+            "{shown}"
+        );
+    }
 
     #[test]
     fn rate_is_growth_per_second_and_skips_reset_of_counter() {

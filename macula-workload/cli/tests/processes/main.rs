@@ -40,6 +40,7 @@ mod http;
 mod job;
 mod kubernetes;
 mod log;
+mod mailboxes;
 mod manual;
 mod namespaces;
 mod nat;

@@ -4,12 +4,12 @@
 //! process is not taken for one of this process.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::path::Path;
 use macula_core::supervision::proto::LifecycleChange;
-use macula_core::supervision::{Event, TreeEventKind};
+use macula_core::supervision::{Event, Observer, TreeEventKind};
 use macula_infra::membership;
 use parking_lot::Mutex;
 use schemars::JsonSchema;
@@ -39,6 +39,8 @@ struct Shared {
     origin: u64,
     /// The number of the last event.
     last: watch::Sender<u64>,
+    /// The tree that knows the message variants of its crash reports.
+    tree: OnceLock<Observer>,
 }
 
 /// Event as JSON text, which takes less memory than a [`Value`].
@@ -72,6 +74,7 @@ impl Default for EventLog {
             events: Mutex::default(),
             origin,
             last: watch::Sender::new(origin),
+            tree: OnceLock::new(),
         }))
     }
 }
@@ -144,6 +147,20 @@ impl EventLog {
         }
     }
 
+    /// Makes the log add the field `message_variant` to the crash reports of a tree.
+    pub fn set_tree(&self, tree: Observer) {
+        drop(self.0.tree.set(tree));
+    }
+
+    fn encode(&self, event: &Event) -> Value {
+        let mut json = serde_json::to_value(event).unwrap_or_default();
+        let variant = self.0.tree.get().and_then(|tree| tree.message_variant(event));
+        if let (Some(fields), Some(variant)) = (json.as_object_mut(), variant) {
+            fields.insert("message_variant".to_owned(), variant.into());
+        }
+        json
+    }
+
     /// Stores and counts the events of a node's tree and mesh, until the tree has ended.
     pub async fn record(
         self,
@@ -161,7 +178,7 @@ impl EventLog {
                         if kind.is_some() && is_start_or_stop(&event) {
                             continue;
                         }
-                        self.push("supervision", serde_json::to_value(&event).unwrap_or_default());
+                        self.push("supervision", self.encode(&event));
                     }
                     Err(RecvError::Lagged(missed)) => self.push("missed", json!({ "events": missed })),
                     Err(RecvError::Closed) => return,

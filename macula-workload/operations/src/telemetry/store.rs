@@ -69,7 +69,7 @@ fn own_label<'a>(key: &'a Key, name: &str) -> Option<&'a str> {
 }
 
 impl MetricStore {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let registry = Registry::new(SeriesStorage);
         Self { registry, descriptions: Mutex::default(), recorded_at: Mutex::default() }
     }

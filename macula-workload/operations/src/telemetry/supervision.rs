@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use macula_core::metrics::tree::{EventCounter, record_actors};
+use macula_core::metrics::gauge_value;
+use macula_core::metrics::tree::{ACTOR, BUSY, EventCounter, MAILBOX, MESSAGES, record_actors};
 use macula_core::path::Path;
-use macula_core::supervision::{Event, TreeNode};
+use macula_core::supervision::{Event, Observer, ObserverInternals as _, TreeNode};
+use metrics::{Key, KeyName, Label};
 
-use super::store::{OTHER_CHILDREN, STORE};
+use super::store::{MetricStore, OTHER_CHILDREN, STORE};
 
 macula_core::metrics! {
     /// 1 if the node is ready, as in `/readyz`.
@@ -87,6 +89,25 @@ pub(super) fn record(tree: &TreeNode) {
     for tier in TIERS {
         record_actors(tier, tree.children.iter().find(|child| child.path.name() == tier));
     }
+}
+
+/// Appends the loads of a tree in the text format of Prometheus.
+pub(crate) async fn render_loads(tree: &Observer, out: &mut String) {
+    let all = tree.load_series().await;
+
+    // A store for this one text has no series of actors that were removed.
+    let store = MetricStore::new();
+    for metric in macula_core::metrics::tree::METRICS {
+        store.describe(&KeyName::from_const_str(metric.name), metric.help.trim().into());
+    }
+    for (actor, series) in all {
+        let key =
+            |name: &'static str| Key::from_parts(name, vec![Label::new(ACTOR, actor.clone())]);
+        store.gauge(&key(MAILBOX)).set(gauge_value(series.mailbox_len));
+        store.counter(&key(MESSAGES)).increment(series.messages);
+        store.gauge(&key(BUSY)).set(series.busy_for.as_secs_f64());
+    }
+    store.render(out);
 }
 
 #[cfg(test)]

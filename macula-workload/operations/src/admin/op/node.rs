@@ -196,7 +196,12 @@ pub(in crate::admin) async fn render_metrics(node: &NodeContext) -> Option<Strin
     let tree = node.health.snapshot().await;
     node.limits.record();
     let is_ready = node.health.with_tree(tree.as_ref()).is_ready();
-    telemetry::render(&node.mesh, tree.as_ref(), is_ready)
+    let mut text = telemetry::render(&node.mesh, tree.as_ref(), is_ready)?;
+
+    if let Some(observer) = node.tree.get() {
+        telemetry::render_loads(observer, &mut text).await;
+    }
+    Some(text)
 }
 
 /// Change what the node logs.

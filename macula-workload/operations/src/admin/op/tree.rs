@@ -1,5 +1,6 @@
 //! Operations on the supervision tree, and the drain of the node.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_core::path::{ChildId, Path};
 use macula_core::supervision::{
-    AdminError, ChildState, PolicySource, PolicyValue, SupervisorHandle, TreeNode,
+    ActorLoad, AdminError, ChildState, PolicySource, PolicyValue, SupervisorHandle, TreeNode,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,12 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which the actor's state is read meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Time for which the rates of messages are measured.
+const RATE_PERIOD: Duration = Duration::from_millis(250);
+
+/// Maximum number of loads in a response. Clients limit its size, and a tree of 100,000 actors is close to that limit.
+const LOADS_MAX: usize = 2_000;
+
 /// Supervisor of the admin endpoint and the socket: a request that stopped them would have no response.
 const ADMIN_PATH: &str = "infrastructure/telemetry";
 
@@ -40,7 +47,43 @@ pub struct Tree {}
 
 #[derive(Debug, Serialize, JsonSchema)]
 #[serde(transparent)]
-pub struct TreeRoot(#[schemars(with = "ActorStatus")] TreeNode);
+pub struct TreeRoot(#[schemars(with = "ActorStatus")] LoadedActor);
+
+/// Actor with the fields of [`TreeNode`], and its load.
+#[derive(Debug, Serialize)]
+struct LoadedActor {
+    /// The actor without its children.
+    #[serde(flatten)]
+    node: TreeNode,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    load: Option<ActorLoad>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    children: Vec<Self>,
+}
+
+impl LoadedActor {
+    fn new(mut node: TreeNode, loads: &BTreeMap<Path, ActorLoad>) -> Self {
+        let children = std::mem::take(&mut node.children);
+        let children = children.into_iter().map(|child| Self::new(child, loads)).collect();
+        Self { load: loads.get(&node.path).copied(), node, children }
+    }
+}
+
+/// Load of an actor with a mailbox. In a large tree, only the 2000 actors with the highest loads have one.
+#[derive(JsonSchema)]
+#[expect(dead_code, reason = "the schema of `ActorLoad`, whose crate has no schemas")]
+struct ActorLoadFields {
+    /// Number of waiting messages.
+    mailbox_len: u64,
+    mailbox_capacity: u64,
+    /// Number of messages whose handlers have begun, in all incarnations.
+    messages: u64,
+    /// Rate during the 250 ms before the response.
+    messages_per_s: f64,
+    /// Time for which the current handler has run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    busy_ms: Option<u64>,
+}
 
 /// Actor with its children.
 #[derive(JsonSchema)]
@@ -62,16 +105,29 @@ struct ActorStatus {
     last_exit: Option<serde_json::Map<String, serde_json::Value>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     up_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    load: Option<ActorLoadFields>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     children: Vec<Self>,
 }
 
 impl Handler for Tree {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let tree = call.node.health.snapshot().await;
-        tree.map(TreeRoot)
-            .ok_or_else(|| RequestFailure::unavailable("the node is starting or stopping"))
+        let unavailable = || RequestFailure::unavailable("the node is starting or stopping");
+        let observer = call.node.health.tree.get().ok_or_else(unavailable)?;
+        let loads = highest(observer.actor_loads(RATE_PERIOD).await);
+        let tree = observer.snapshot().await.ok_or_else(unavailable)?;
+        Ok(TreeRoot(LoadedActor::new(tree, &loads)))
     }
+}
+
+/// Returns the highest loads. Among equal ones, actors near the root come first.
+fn highest(loads: BTreeMap<Path, ActorLoad>) -> BTreeMap<Path, ActorLoad> {
+    let mut loads = Vec::from_iter(loads);
+    loads.sort_by_cached_key(|(path, load)| {
+        (Reverse(load.sort_key()), path.as_str().matches('/').count())
+    });
+    loads.into_iter().take(LOADS_MAX).collect()
 }
 
 /// The restart policy in effect for an actor, with the source of each value.

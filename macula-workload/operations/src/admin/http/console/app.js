@@ -32,7 +32,8 @@ function eventText(event) {
   if (event.kind === "missed") return `${event.events} events were missed`;
   const what = event.what ?? {};
   if (what.life) return what.life.reason ? `${what.life.change}, ${reasonText(what.life.reason)}` : what.life.change.replaceAll("_", " ");
-  if (what.report) return `${what.report.context.replaceAll("_", " ")}, ${reasonText(what.report.reason)}`;
+  const handling = event.message_variant ? `, while handling ${event.message_variant}` : "";
+  if (what.report) return `${what.report.context.replaceAll("_", " ")}, ${reasonText(what.report.reason)}${handling}`;
   if (what.dead_letters) return `${what.dead_letters.count} messages were not handled`;
   return "";
 }

@@ -430,6 +430,9 @@ impl Node {
     /// else, after five restarts in ten seconds, by one from 1 to 30 seconds. With an
     /// [intensity](Worker::intensity) of its own, it is given up instead.
     ///
+    /// Workers stop in the reverse order of these calls, so a `post_stop` can use the earlier workers. With
+    /// [`Worker::retry_first_start`], a failed start is retried, and is no error.
+    ///
     /// # Errors
     ///
     /// [`AdminError`] if its id is taken, its policy is illegal, or its start fails; it is then not

@@ -161,6 +161,11 @@ pub(super) trait StartChild: Send + Sync {
         None
     }
 
+    /// Returns `true` if a failed first start is retried.
+    fn retries_first_start(&self) -> bool {
+        false
+    }
+
     fn children(&self) -> &[ChildSpec] {
         &[]
     }
@@ -246,6 +251,10 @@ impl StartChild for WrappedLaunch {
 
     fn intensity(&self) -> Option<Intensity> {
         self.launcher.intensity()
+    }
+
+    fn retries_first_start(&self) -> bool {
+        self.launcher.retries_first_start()
     }
 
     fn children(&self) -> &[ChildSpec] {

@@ -7,7 +7,8 @@
 //! Two kinds of sequence never overlap. A *group* is a restart under `one_for_all` or
 //! `rest_for_one`, or the first start. It stops its members one by one from the last, then starts
 //! them one by one from the first. The *shutdown* stops all children: in reverse order, or all at
-//! once in a dynamic supervisor. Exits that arrive meanwhile are stored and handled afterwards.
+//! once in a dynamic supervisor, unless that keeps the order for a limited time.
+//! Exits that arrive meanwhile are stored and handled afterwards.
 //!
 //! # Invariants
 //!
@@ -26,6 +27,7 @@ mod messages;
 mod restart_intensity;
 mod sequences;
 mod settings;
+mod stops;
 mod timer;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -41,9 +43,10 @@ use super::error::AdminError;
 use super::exit::ExitReason;
 use super::policy::{Backoff, Restart, Shutdown, Strategy, SupervisorFlags};
 
-use child::{Child, ProbedHandler, StartCause, State};
+use child::{Child, OwnStop, ProbedHandler, StartCause, State};
 use restart_intensity::RestartWindow;
 use sequences::{DeferredExit, RestartSequence};
+use stops::StopOrder;
 use timer::{ChildDeadline, Timers};
 
 pub(crate) use child::START_SLOW;
@@ -119,6 +122,9 @@ pub struct SupervisorMachine<P> {
     held: VecDeque<(AdminRequestId, Request<P>)>,
     /// First child of the next batch of stops.
     wave: Option<ChildKey>,
+    stop_order: StopOrder,
+    /// True if the parent stops this supervisor for a restart, or after a failure.
+    skips_accepted_work: bool,
     timers: Timers,
     outputs: VecDeque<Output<P>>,
     entropy: SeededRng,
@@ -193,6 +199,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             deferred: VecDeque::new(),
             held: VecDeque::new(),
             wave: None,
+            stop_order: StopOrder::default(),
+            skips_accepted_work: false,
             timers: Timers::default(),
             outputs: VecDeque::new(),
             entropy,
@@ -286,10 +294,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             State::Up { .. } => {
                 child.reset_failures_if_stable(now, self.child_backoff);
                 child.state = State::Stopping { killed: false };
+                if child.own_stop == Some(OwnStop::Killed) {
+                    return self.kill(now, key);
+                }
                 match child.policy.shutdown {
                     Shutdown::Brutal => return self.kill(now, key),
                     Shutdown::Timeout(bound) => {
                         let at = deadline_after(now, bound);
+                        let at = child.own_stop_deadline().map_or(at, |own| own.min(at));
                         self.timers.set(key, child, at, ChildDeadline::Kill);
                     }
                     Shutdown::Infinity => self.timers.clear(key, child),
@@ -310,13 +322,17 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Kills a stopping child whose policy allows no further time.
     fn kill(&mut self, now: Instant, key: ChildKey) {
-        if let Some(child) = self.children.get_mut(&key)
-            && let State::Stopping { killed } = &mut child.state
-        {
+        let Some(child) = self.children.get_mut(&key) else { return };
+        if let State::Stopping { killed } = &mut child.state {
             *killed = true;
-            self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
-            self.outputs.push_back(Output::Kill { key });
+        } else if child.own_stop.is_some() {
+            child.own_stop = Some(OwnStop::Killed);
+        } else {
+            return;
         }
+
+        self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
+        self.outputs.push_back(Output::Kill { key });
     }
 
     /// Handles a child that outlives its kill. Nothing replaces it while it runs, but a shutdown
@@ -391,11 +407,16 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
 /// Liveness probes, and time limits that a pause of the process must not use up.
 impl<P: Clone + Debug> SupervisorMachine<P> {
+    /// Sets the timer of a running child: its next probe, or the limit of its own stop if that comes first.
     fn schedule_probe(&mut self, now: Instant, key: ChildKey) {
-        if let Some(child) = self.children.get_mut(&key)
-            && let Some(bound) = child.policy.liveness
+        let Some(child) = self.children.get_mut(&key) else { return };
+        let probe_at =
+            child.policy.liveness.map(|bound| deadline_after(now, bound / PROBES_PER_BOUND));
+        if let Some(at) = child.own_stop_deadline()
+            && probe_at.is_none_or(|probe_at| at <= probe_at)
         {
-            let at = deadline_after(now, bound / PROBES_PER_BOUND);
+            self.timers.set(key, child, at, ChildDeadline::Kill);
+        } else if let Some(at) = probe_at {
             self.timers.set(key, child, at, ChildDeadline::Probe);
         }
     }
@@ -405,6 +426,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     fn on_pulse(&mut self, now: Instant, key: ChildKey, liveness_count: u64) {
         let Some(child) = self.children.get_mut(&key) else { return };
         let (State::Up { .. }, Some(bound)) = (&child.state, child.policy.liveness) else { return };
+        if child.own_stop == Some(OwnStop::Killed) {
+            return;
+        }
 
         let since = match child.busy {
             Some(handler) if handler.liveness_count == liveness_count => handler.since,
@@ -431,6 +455,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let Some((at, due)) = child.timer else { return false };
         let limit = match (due, child.policy.shutdown) {
             (ChildDeadline::Probe | ChildDeadline::StartBound, _) => child.policy.liveness,
+            (ChildDeadline::Kill, _) if child.is_up() => child.own_stop_limit(),
             (ChildDeadline::Kill, Shutdown::Timeout(limit)) => Some(limit),
             _ => None,
         };
@@ -452,7 +477,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             return false;
         }
         child.extended = Some(due);
-        self.timers.set(key, child, deadline_after(now, limit), due);
+        let at = deadline_after(now, limit);
+        if let Some(OwnStop::Until(deadline)) = &mut child.own_stop {
+            *deadline = at;
+        }
+        self.timers.set(key, child, at, due);
         true
     }
 

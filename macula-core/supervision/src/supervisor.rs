@@ -64,6 +64,8 @@ pub struct Supervisor {
     restarts_dynamic: bool,
     intensity_per_child: bool,
     give_up: GiveUpAction,
+    /// Time for which a dynamic supervisor stops its children in reverse order.
+    order_limit: Option<Duration>,
     hook: Option<ExitHook>,
     init: Option<InitHook>,
 }
@@ -95,6 +97,7 @@ impl Supervisor {
             restarts_dynamic: false,
             intensity_per_child: false,
             give_up: GiveUpAction::Release,
+            order_limit: None,
             hook: None,
             init: None,
         })
@@ -262,7 +265,12 @@ impl Supervisor {
         if self.dynamic.is_some() && !self.restarts_dynamic && !specs.is_empty() {
             return Err(AdminError::Dynamic);
         }
-        SupervisorMachine::new(settings, self.dynamic, specs, entropy)
+
+        let mut machine = SupervisorMachine::new(settings, self.dynamic, specs, entropy)?;
+        if let Some(limit) = self.order_limit {
+            machine.set_order_limit(limit);
+        }
+        Ok(machine)
     }
 }
 

@@ -4,6 +4,7 @@ mod assumptions;
 mod compat;
 mod debug;
 mod differential;
+mod first_starts;
 mod forwarding;
 mod ledger;
 mod linked;
@@ -12,6 +13,7 @@ mod ownership;
 mod load;
 mod pauses;
 mod policies;
+mod stop_limits;
 mod supervisors;
 mod workers;
 

@@ -6,6 +6,7 @@ pub mod background;
 mod handle;
 mod options;
 mod queue;
+mod own_stop;
 mod record;
 mod sent;
 mod stable;
@@ -42,6 +43,10 @@ pub use handle::{ActorCallError, Handle, HandleInternals};
 pub(crate) use record::WorkerRecord;
 pub use task::{RunTask, TaskWorker};
 pub use watch::{catch_panic, watched};
+
+/// Back-off of a worker that retries its first start, and sets none.
+const START_BACKOFF: Backoff =
+    Backoff::exponential(Duration::from_millis(100), Duration::from_secs(30));
 
 /// Decision of a child's start function.
 #[derive(Debug)]
@@ -89,6 +94,7 @@ type ActorStartFn<A> = dyn Fn(&StartContext) -> Result<Start<A>, ExitReason> + S
 pub struct Worker<A: Actor> {
     id: Option<ChildId>,
     policy: ChildPolicy,
+    retries_first_start: bool,
     intensity: Option<Intensity>,
     name: Option<String>,
     messages: MessageOptions<A::Msg>,
@@ -180,6 +186,7 @@ impl<A: Actor> Worker<A> {
         Self {
             id,
             policy: ChildPolicy::worker(),
+            retries_first_start: false,
             intensity: None,
             name: None,
             messages,
@@ -223,6 +230,8 @@ impl<A: Actor> Worker<A> {
     /// Sets the method of stopping the worker.
     ///
     /// In the first half of a time limit, the actor finishes its messages, piped futures and linked actors.
+    /// The time limit also holds for the `post_stop` of an actor that stops itself. [`Shutdown::Brutal`] allows five
+    /// seconds for that.
     #[must_use]
     pub fn shutdown(mut self, shutdown: Shutdown) -> Self {
         self.policy.shutdown = shutdown;
@@ -240,6 +249,20 @@ impl<A: Actor> Worker<A> {
     #[must_use]
     pub fn backoff(mut self, backoff: Backoff) -> Self {
         self.policy.backoff = backoff;
+        self
+    }
+
+    /// Retries a failed first start like any later one, so that a program starts while its database is down.
+    ///
+    /// The call that starts the worker, or its supervisor, then succeeds after the first attempt, and the worker is listed
+    /// as restarting. A worker without a [back-off](Self::backoff) gets one from 100 ms to 30 s, for all its restarts.
+    /// A temporary worker is never retried.
+    #[must_use]
+    pub fn retry_first_start(mut self) -> Self {
+        self.retries_first_start = true;
+        if self.policy.backoff.is_none() {
+            self.policy.backoff = START_BACKOFF;
+        }
         self
     }
 
@@ -309,7 +332,14 @@ impl<A: Actor> Worker<A> {
     pub fn split(self) -> (ChildSpec, Handle<A::Msg>) {
         let record = Arc::new(WorkerRecord::new(self.messages));
         let Self { intensity, name, hook, make, .. } = self;
-        let launch = WorkerLaunch { make, intensity, name, hook, record: Arc::clone(&record) };
+        let launch = WorkerLaunch {
+            retries_first_start: self.retries_first_start,
+            make,
+            intensity,
+            name,
+            hook,
+            record: Arc::clone(&record),
+        };
         let launcher = (self.launcher)(launch);
         let spec = ChildSpec { id: self.id, policy: self.policy, launcher };
         (spec, Handle { record, call_timeout: None })
@@ -327,6 +357,7 @@ impl<A: Actor> From<Worker<A>> for ChildSpec {
 }
 
 struct WorkerLaunch<A: Actor> {
+    retries_first_start: bool,
     make: Arc<ActorStartFn<A>>,
     intensity: Option<Intensity>,
     name: Option<String>,
@@ -396,6 +427,10 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
 
     fn record(&self) -> Arc<dyn ChildRecord> {
         Arc::clone(&self.record) as Arc<dyn ChildRecord>
+    }
+
+    fn retries_first_start(&self) -> bool {
+        self.retries_first_start
     }
 
     fn intensity(&self) -> Option<Intensity> {

@@ -49,6 +49,9 @@ impl Node {
         drop(timeout(time_left(MAILBOXES_END), root.flush_mailboxes()).await);
         drop(timeout(time_left(SUBSCRIBERS_END), self.pubsub().leave()).await);
 
+        // Workers stop one by one for half of their time. The other half is for those that are left, which stop together.
+        root.limit_stop_order(time_left(WORKLOAD_END) / 2);
+
         // Actors may publish, and write replicated data, until they have ended. The stop of the tree waits for the rest.
         if let Ok(workload) = ChildId::new("workload") {
             drop(timeout(time_left(WORKLOAD_END), root.handle().terminate_child(workload)).await);

@@ -10,6 +10,7 @@ use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{
     Backoff, ChildSpec, ChildSpecInternals as _, Supervisor, SupervisorHandle,
+    SupervisorInternals as _,
 };
 use macula_infra::membership::MembershipInternals as _;
 use macula_infra::membership::update::MemberRole;
@@ -136,8 +137,10 @@ pub(super) fn tree(
         mesh.serve_port(CHANGE, Arc::clone(&services.change))?.keep();
     }
 
+    // The limit of the order applies to a restart of the tier. A stop of the node sets one from the time that it has left.
     let workload = Supervisor::dynamic(WORKLOAD, WORKLOADS_MAX)?
         .restart_dynamic_children()
+        .stop_in_order(config.node.shutdown / 3)
         .intensity(WORKLOAD_INTENSITY, WORKLOAD_PERIOD)
         .backoff(WORKLOAD_BACKOFF)
         .intensity_per_child();

@@ -10,7 +10,7 @@ use crate::overrides::{Overrides, PolicyValue, PolicyValues};
 use crate::path::{ChildId, Path, PathInternals as _};
 use crate::policy::{ChildPolicy, Intensity, Restart, SupervisorFlags};
 
-use super::child::{Child, StartCause, State};
+use super::child::{Child, OwnStop, StartCause, State};
 use super::settings::SupervisorSettings;
 use super::{
     AdminReply, AdminRequestId, ChildCounts, ChildFate, ChildKey, ChildState, HELD_MAX,
@@ -471,8 +471,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let has_other_bound = child.policy.liveness != policy.liveness;
         child.set_policy(declared, policy);
 
-        // The timer of a running child is its next probe, unless the child was killed for a hang.
-        if has_other_bound && child.is_up() && child.hung.is_none() {
+        // The timer of a running child is its next probe, unless the child was killed.
+        let is_killed = child.hung.is_some() || child.own_stop == Some(OwnStop::Killed);
+        if has_other_bound && child.is_up() && !is_killed {
             self.timers.clear(key, child);
             self.schedule_probe(now, key);
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use crate::exit::{ExitReason, SharedReason};
 use crate::path::ChildId;
-use crate::policy::{Backoff, ChildPolicy, Restart};
+use crate::policy::{Backoff, ChildPolicy, Restart, Shutdown};
 
 use super::timer::{ChildDeadline, Timers};
 use super::{AdminRequestId, ChildInfo, ChildKey, ChildState, FailureRow, Spec};
@@ -50,6 +50,16 @@ pub(super) enum State {
     },
 }
 
+/// Stop that a child has begun without a request of its supervisor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnStop {
+    Unlimited,
+    /// The child is killed at this time.
+    Until(Instant),
+    /// The child has exceeded its limit. Its exit counts as a failure, whatever the reason.
+    Killed,
+}
+
 /// Handler that was running at the last probe.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ProbedHandler {
@@ -80,6 +90,7 @@ pub(super) struct Child<P> {
     /// Liveness bound that the child has exceeded. Its exit then counts as a hang, whatever the
     /// reason.
     pub(super) hung: Option<Duration>,
+    pub(super) own_stop: Option<OwnStop>,
     /// Requests that wait until the child is down.
     pub(super) waiters: Vec<AdminRequestId>,
     /// True if the supervisor restarts the child after its stop, as an operator requested.
@@ -107,6 +118,7 @@ impl<P> Child<P> {
             timer: None,
             busy: None,
             hung: None,
+            own_stop: None,
             waiters: Vec::new(),
             restart_requested: false,
             declared: None,
@@ -153,6 +165,7 @@ impl<P> Child<P> {
         }
         self.state = state;
         self.busy = None;
+        self.own_stop = None;
         self.hung = None;
     }
 
@@ -196,19 +209,40 @@ impl<P> Child<P> {
         }
     }
 
+    /// Returns the time limit of a stop that the child begins itself.
+    pub(super) const fn own_stop_limit(&self) -> Option<Duration> {
+        match self.policy.shutdown {
+            Shutdown::Timeout(limit) if !limit.is_zero() => Some(limit),
+            // These policies skip `post_stop` in a requested stop. They say nothing about the time that it needs.
+            Shutdown::Brutal | Shutdown::Timeout(_) => Some(ChildPolicy::SHUTDOWN_DEFAULT),
+            Shutdown::Infinity => None,
+        }
+    }
+
+    pub(super) const fn own_stop_deadline(&self) -> Option<Instant> {
+        match self.own_stop {
+            Some(OwnStop::Until(at)) => Some(at),
+            Some(OwnStop::Unlimited | OwnStop::Killed) | None => None,
+        }
+    }
+
     pub(super) const fn shown_state(&self) -> ChildState {
         match self.state {
             State::Down => ChildState::Down,
             State::Waiting => ChildState::Restarting,
             State::Starting { .. } => ChildState::Starting,
-            State::Up { .. } => ChildState::Running,
-            State::Aborting { .. } | State::Stopping { .. } => ChildState::Stopping,
+            State::Up { .. } if self.own_stop.is_none() => ChildState::Running,
+            State::Up { .. } | State::Aborting { .. } | State::Stopping { .. } => {
+                ChildState::Stopping
+            }
         }
     }
 
     pub(super) fn info(&self, now: Instant, key: ChildKey) -> ChildInfo {
         let up_for = match self.state {
-            State::Up { since } => Some(now.saturating_duration_since(since)),
+            State::Up { since } => {
+                self.own_stop.is_none().then(|| now.saturating_duration_since(since))
+            }
             State::Starting { .. } => {
                 let starting_for = self.start_began.map(|at| now.saturating_duration_since(at));
                 starting_for.filter(|time| *time >= START_SLOW)

@@ -9,7 +9,7 @@ use crate::error::AdminError;
 use crate::exit::ExitReason;
 use crate::policy::{AutoShutdown, Backoff, Intensity, Restart, Shutdown, SupervisorFlags};
 
-use super::child::{StartCause, State};
+use super::child::{OwnStop, StartCause, State};
 use super::timer::ChildDeadline;
 use super::{
     AdminReply, AdminRequestId, ChildFate, ChildKey, FailureRow, GiveUpAction, LifecycleChange,
@@ -116,6 +116,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.end(now, ExitReason::StartFailed { child: id, reason: Box::new(reason) });
                 self.advance_shutdown(now);
             }
+            StartCause::Admin { ticket, fresh: true } if self.retries_first_start(key) => {
+                self.set_next_state(key, ChildFate::Restarting);
+                self.reply(ticket, AdminReply::Started { key, id, info: None });
+                self.retry_failed_start(now, key, reason);
+            }
             StartCause::Admin { ticket, fresh } => {
                 self.refuse(ticket, AdminError::StartFailed(reason));
                 if fresh {
@@ -128,19 +133,26 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.advance_shutdown(now);
             }
             StartCause::Restart | StartCause::Group => {
-                let temporary = self.children.get(&key).is_some_and(|child| !child.may_start());
-                if matches!(self.phase, Phase::Ending(_)) {
-                    self.advance_shutdown(now);
-                } else if temporary {
-                    // The child's first start came late, after a sibling's back-off.
-                    self.release_child(key, ChildFate::Down);
-                    self.group_member_done(now, key);
-                } else if self.leave_group(key) {
-                    self.restart(now, key, RestartAfter::FailedStart);
-                } else {
-                    self.defer(now, key, reason);
-                }
+                self.retry_failed_start(now, key, reason);
             }
+        }
+    }
+
+    /// Handles a failed start whose result neither a caller nor the parent waits for.
+    fn retry_failed_start(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
+        // The first start of a later sibling may wait for this child, so the child must not wait for that start.
+        let is_beside_boot = self.phase == Phase::Booting && self.restarts_alone();
+        let temporary = self.children.get(&key).is_some_and(|child| !child.may_start());
+        if matches!(self.phase, Phase::Ending(_)) {
+            self.advance_shutdown(now);
+        } else if temporary {
+            // The child's first start came late, after a sibling's back-off.
+            self.release_child(key, ChildFate::Down);
+            self.group_member_done(now, key);
+        } else if is_beside_boot || self.leave_group(key) {
+            self.restart(now, key, RestartAfter::FailedStart);
+        } else {
+            self.defer(now, key, reason);
         }
     }
 
@@ -209,6 +221,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.on_stopped(now, key, &reason, as_requested);
             }
             State::Up { .. } => {
+                let hides_kill = child.own_stop == Some(OwnStop::Killed) && !reason.is_abnormal();
+                let reason = if hides_kill { ExitReason::Killed } else { reason };
                 child.reset_failures_if_stable(now, self.child_backoff);
                 child.become_down(key, &mut self.timers, &mut self.live);
                 child.last_exit = Some(Arc::new(reason.clone()));
@@ -432,7 +446,10 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     pub(super) fn on_timer(&mut self, now: Instant, key: ChildKey, due: ChildDeadline) {
-        if due == ChildDeadline::Wave {
+        if due == ChildDeadline::OrderLimit {
+            self.abandon_order();
+        }
+        if matches!(due, ChildDeadline::Wave | ChildDeadline::OrderLimit) {
             self.stop_wave(now);
             // All children of this wave may have ended already.
             self.advance_shutdown(now);
@@ -442,7 +459,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let Some(child) = self.children.get_mut(&key) else { return };
         child.timer = None;
         match due {
-            ChildDeadline::Wave => {}
+            ChildDeadline::Wave | ChildDeadline::OrderLimit => {}
             ChildDeadline::Retry => self.retry(now, key),
             ChildDeadline::Probe => {
                 let incarnation = child.incarnation;

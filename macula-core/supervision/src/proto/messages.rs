@@ -359,7 +359,7 @@ pub enum ChildState {
     Running,
     /// Failed, and waiting for the next start. OTP's `restarting`.
     Restarting,
-    /// Requested to stop, or killed, and not yet ended.
+    /// Stopping by itself or on request, or killed, and not yet ended.
     Stopping,
 }
 

@@ -92,13 +92,21 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Returns `true` if the first start of the supervisor continues although this child failed to
-    /// start. The child has run under an earlier incarnation, and has a back-off.
+    /// start. The child has chosen so, or it has run under an earlier incarnation and has a back-off.
     pub(super) fn can_boot_without(&self, key: ChildKey) -> bool {
         self.phase == Phase::Booting
             && self.children.get(&key).is_some_and(|child| {
                 let delayed = !child.backoff(self.child_backoff).is_none();
-                child.may_start() && child.incarnation > 1 && delayed
+                self.retries_first_start(key)
+                    || (child.may_start() && child.incarnation > 1 && delayed)
             })
+    }
+
+    /// Returns `true` if a failed first start of a child is retried. A temporary child has no payload for that.
+    pub(crate) fn retries_first_start(&self, key: ChildKey) -> bool {
+        let payload = self.children.get(&key).and_then(|child| child.payload.as_ref());
+        matches!(self.phase, Phase::Booting | Phase::Running)
+            && payload.is_some_and(self.settings.retries_first_start)
     }
 
     /// Continues the first start although the start of a child has failed. The child waits for its
@@ -396,8 +404,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         self.cancel_waits();
 
         if self.dynamic {
-            self.wave = self.children.keys().next().copied();
-            self.stop_wave(now);
+            self.begin_dynamic_shutdown(now);
         }
         self.advance_shutdown(now);
     }
@@ -431,7 +438,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn advance_shutdown(&mut self, now: Instant) {
         let Phase::Ending(reason) = &self.phase else { return };
         let reason = reason.clone();
-        if !self.dynamic && self.stop_last(now) {
+        if self.dynamic {
+            self.stop_newest(now);
+        } else if self.stop_last(now) {
             return;
         }
         if self.live > 0 || self.wave.is_some() {

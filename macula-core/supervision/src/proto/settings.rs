@@ -18,6 +18,8 @@ pub(crate) struct SupervisorSettings<P> {
     /// Returns the intensity that the code gives a child.
     pub(crate) intensity_of: fn(&P) -> Option<Intensity>,
     pub(crate) give_up: GiveUpAction,
+    /// Returns `true` if a failed first start of a child is retried.
+    pub(crate) retries_first_start: fn(&P) -> bool,
 }
 
 /// Action of a supervisor for a child that has exceeded its own intensity.
@@ -41,6 +43,7 @@ impl<P> SupervisorSettings<P> {
             child_backoff: None,
             intensity_of: |_| None,
             give_up: GiveUpAction::Release,
+            retries_first_start: |_| false,
         }
     }
 

@@ -6,6 +6,7 @@ mod requests;
 mod restarts;
 mod script;
 mod stepper;
+mod stop_limits;
 mod stopping;
 mod table;
 mod world;
@@ -91,6 +92,19 @@ fn group_restarts_completely_when_member_was_restarted_during_stop() {
     world.exit(second, ExitReason::Shutdown);
     world.settle();
     assert_eq!(world.starts()[3..], [second, first, second, third]);
+}
+
+#[test]
+fn first_start_is_retried_while_later_sibling_is_starting() {
+    let mut make = Make { retries_first_starts: true, ..Make::plain(2, Strategy::OneForOne) };
+    make.policies[0].backoff = Backoff::exponential(Duration::from_secs(1), Duration::from_secs(8));
+    let mut world = World::new(&make, 0);
+    for _ in 0..3 {
+        world.bear(0, 1);
+        world.next_deadline();
+    }
+    let first = world.starts()[0];
+    assert_eq!(world.starts()[2..], [first; 3]);
 }
 
 /// Returns a supervisor of three running children. The last one has a back-off.

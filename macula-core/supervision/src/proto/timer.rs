@@ -11,6 +11,8 @@ use super::child::Child;
 pub(super) enum ChildDeadline {
     /// The next wave of stops; it has no child of its own.
     Wave,
+    /// The time for stops in order is over; it has no child of its own.
+    OrderLimit,
     /// The wait of a restart is over.
     Retry,
     /// A start takes longer than the liveness bound.
@@ -27,6 +29,7 @@ impl ChildDeadline {
     const fn reason(self) -> &'static str {
         match self {
             Self::Wave => "stop wave",
+            Self::OrderLimit => "stop order timeout",
             Self::Retry => "restart",
             Self::StartBound => "start timeout",
             Self::Probe => "liveness probe",
@@ -61,6 +64,10 @@ impl Timers {
 
     pub(super) fn set_wave(&mut self, at: Instant) {
         self.0.insert((at, ChildKey(u64::MAX), ChildDeadline::Wave));
+    }
+
+    pub(super) fn set_order_limit(&mut self, at: Instant) {
+        self.0.insert((at, ChildKey(u64::MAX), ChildDeadline::OrderLimit));
     }
 
     /// Returns the number of due timers, up to `max`.

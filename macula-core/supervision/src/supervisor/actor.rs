@@ -1,5 +1,6 @@
 //! The actor of a supervisor: runs the state machine and carries out its outputs.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -125,6 +126,22 @@ impl SupervisorEffects {
         self.children.get(&key)?.running.get()
     }
 
+    fn stop(&self, key: ChildKey) {
+        let Some(entry) = self.children.get(&key) else { return };
+        let Some(child) = entry.running.get() else { return };
+        let finish_within = self.machine.0.lock().finish_within(key);
+
+        // A supervisor that gets no time for accepted work gives none to its own children.
+        let record: &dyn Any = &*entry.record;
+        if finish_within.is_zero()
+            && let Some(supervisor) = record.downcast_ref::<SupervisorRecord>()
+            && let Some(machine) = supervisor.machine()
+        {
+            machine.lock().skip_accepted_work();
+        }
+        child.stop(finish_within);
+    }
+
     /// Returns the exit reason of a child that has exceeded its liveness bound.
     fn hang_of(&self, key: ChildKey) -> Option<ExitReason> {
         self.machine.0.lock().exceeded_bound(key).map(|bound| ExitReason::Hung { bound })
@@ -181,6 +198,13 @@ impl SupervisorEffects {
     }
 
     fn report(&self, context: ReportContext, reason: ExitReason, child: &ChildInfo) {
+        // A tree that starts logs no failed first start, because its creator usually gets the error.
+        let is_first_start = context == ReportContext::StartError && child.incarnation == 1;
+        if is_first_start && self.machine.0.lock().retries_first_start(child.key) {
+            let path = self.path.join(&child.id);
+            tracing::warn!(%path, %reason, "the first start of a worker failed, and is retried");
+        }
+
         let report = CrashReport {
             supervisor: self.path.clone(),
             context,
@@ -281,11 +305,7 @@ impl Effects<SharedMachine> for SupervisorEffects {
                     drop(cancel.send(reason));
                 }
             }
-            Output::Stop { key } => {
-                if let Some(child) = self.running(key) {
-                    child.stop(std::time::Duration::from_millis(2500));
-                }
-            }
+            Output::Stop { key } => self.stop(key),
             Output::Kill { key } => {
                 if let Some(child) = self.running(key) {
                     child.kill(self.hang_of(key));
@@ -307,6 +327,21 @@ impl Effects<SharedMachine> for SupervisorEffects {
             }
             Output::Ending => self.ending = true,
             Output::Finish(reason) => self.finish(reason),
+        }
+    }
+
+    fn observe(&mut self, machine: &SharedMachine) {
+        if !self.ending {
+            return;
+        }
+
+        let count = machine.0.lock().take_overdue();
+        if count > 0 {
+            tracing::warn!(
+                path = %self.path,
+                count,
+                "stopping the remaining children together, because the time for their order is used; raise `node.shutdown` to keep the order"
+            );
         }
     }
 

@@ -50,7 +50,7 @@ impl Debug for SupervisorHandle {
 /// A child that was started through a handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StartedChild {
-    /// The child is running.
+    /// The child is running, or [retries its first start](crate::Worker::retry_first_start).
     Running {
         /// The key, for requests about a child of a dynamic supervisor.
         key: ChildKey,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -22,7 +23,7 @@ use crate::guard::{ExitGuard, ExitListener};
 use crate::path::Path;
 use crate::policy::SupervisorFlags;
 use crate::proto::{ChildFate, GiveUpAction, Input, SupervisorSettings};
-use crate::record::ChildRecord;
+use crate::record::{Availability, ChildRecord};
 
 use super::actor::{SupervisorActor, SupervisorEffects};
 use super::machine::SharedMachine;
@@ -128,6 +129,11 @@ pub trait SupervisorInternals {
     /// Makes the supervisor end when a worker exceeds its own intensity.
     #[must_use]
     fn escalate_give_up(self) -> Self;
+
+    /// Makes a dynamic supervisor stop its children in the reverse order of their first starts. The children that are
+    /// left after `limit` stop together.
+    #[must_use]
+    fn stop_in_order(self, limit: Duration) -> Self;
 }
 
 impl SupervisorInternals for Supervisor {
@@ -142,6 +148,10 @@ impl SupervisorInternals for Supervisor {
 
     fn escalate_give_up(self) -> Self {
         Self { give_up: GiveUpAction::Escalate, ..self }
+    }
+
+    fn stop_in_order(self, limit: Duration) -> Self {
+        Self { order_limit: Some(limit), ..self }
     }
 }
 
@@ -181,6 +191,11 @@ impl SupervisorLaunch {
             child_backoff: intensity_per_child.then_some(policy.backoff),
             intensity_of: |launcher: &Launcher| launcher.intensity(),
             give_up: self.supervisor.give_up,
+            // A second start of a spec that runs is a mistake of the caller, who gets the error.
+            retries_first_start: |launcher: &Launcher| {
+                launcher.retries_first_start()
+                    && launcher.record().status().presence != Availability::Up
+            },
         };
         let specs = self.record.children.in_order().iter().map(ChildSpec::for_machine).collect();
         let machine = self.supervisor.machine(settings, specs, tree.split_entropy());

@@ -9,6 +9,7 @@ use ractor::ActorCell;
 use tokio::sync::{Notify, oneshot};
 
 use crate::child::{ChildSpec, Launcher};
+use crate::clock::{Clock as _, TokioClock};
 use crate::context::TreePosition;
 use crate::driver::InputQueue;
 use crate::error::AdminError;
@@ -63,6 +64,15 @@ impl SupervisorRecord {
         let running = self.state.lock().running.clone();
         if let Some(running) = running {
             running.inputs.wake();
+        }
+    }
+
+    /// Tells the running incarnation that a child has begun to stop.
+    pub(crate) fn note_stopping(&self, id: &ChildId, incarnation: u64) {
+        let Some(machine) = self.machine() else { return };
+        let is_own_stop = machine.lock().on_stopping(TokioClock.now(), id, incarnation);
+        if is_own_stop {
+            self.wake();
         }
     }
 

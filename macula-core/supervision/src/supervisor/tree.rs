@@ -205,6 +205,9 @@ impl RunningTree {
 /// Methods of [`RunningTree`] for the other crates of Macula.
 #[doc(hidden)]
 pub trait RunningTreeInternals {
+    /// Sets the time for which the running workload keeps the order of its stop.
+    fn limit_stop_order(&self, limit: Duration);
+
     /// Begins a stop: waits until the actors of the workload have handled the messages that are queued now.
     ///
     /// Messages that arrive meanwhile get further rounds. The number of rounds is limited, so a steady load ends the
@@ -213,6 +216,15 @@ pub trait RunningTreeInternals {
 }
 
 impl RunningTreeInternals for RunningTree {
+    fn limit_stop_order(&self, limit: Duration) {
+        if let Some(path) = &self.tree.environment.workload
+            && let Some(workload) = self.tree.supervisor(path)
+            && let Some(machine) = workload.machine()
+        {
+            machine.lock().set_order_limit(limit);
+        }
+    }
+
     async fn flush_mailboxes(&self) {
         self.tree.set_stopping();
         let Some(workload) = &self.tree.environment.workload else { return };

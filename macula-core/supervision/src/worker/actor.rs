@@ -26,6 +26,7 @@ use crate::guard::{ExitGuard, LinkedExit, StopContext, StopReasonMonitor};
 use crate::record::ChildRecord;
 use crate::wake_up::{ActorWaker, WakeUpSources};
 
+use super::own_stop::within_stop_limit;
 use super::queue::{QueueStep, QueuedMessage};
 use super::record::WorkerRecord;
 use super::sent::{ExpectedMessages, MessageOrigin};
@@ -462,7 +463,8 @@ impl<A: Actor> Actor for Supervised<A> {
             self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end, context);
         }
 
-        self.run(self.actor.post_stop(myself, &mut guarded.state), None).await?;
+        let code = self.run(self.actor.post_stop(myself, &mut guarded.state), None);
+        within_stop_limit(&self.record.position, self.incarnation, code).await?;
         self.guard.note_links();
 
         // The linked actors come last, because `post_stop` may give them work.

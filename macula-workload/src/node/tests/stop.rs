@@ -38,6 +38,22 @@ async fn shutdown_kills_the_tree_at_its_time_limit() {
     assert_eq!(node.wait().await, ExitReason::Killed);
 }
 
+#[tokio::test(start_paused = true)]
+async fn shutdown_stops_workers_in_reverse_order_and_in_time() {
+    let node = node_with("").await;
+    let (sender, ended) = std::sync::mpsc::channel();
+    for number in 0..20_u32 {
+        let sender = sender.clone();
+        let worker = Worker::unnamed(|| (Hanging, false));
+        node.spawn(worker.on_exit(move |_| sender.send(number).unwrap())).await.unwrap();
+    }
+
+    assert_eq!(node.shutdown().await, Ok(ExitReason::Shutdown));
+    let ended: Vec<u32> = ended.try_iter().collect();
+    assert_eq!(ended[..2], [19, 18]);
+    assert_eq!(ended.len(), 20);
+}
+
 #[test]
 fn run_succeeds_after_a_shutdown_and_fails_after_a_kill() {
     in_own_process(&[], async || {

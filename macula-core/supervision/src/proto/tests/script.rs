@@ -21,13 +21,25 @@ pub(super) struct Make {
     pub(super) child_backoff: Option<Backoff>,
     /// Restarts in an hour after which a child is given up. Missing for children without such a limit.
     pub(super) limits: Vec<Option<u32>>,
+    /// Time for which a dynamic supervisor stops in order.
+    pub(super) order_limit: Option<Duration>,
+    pub(super) retries_first_starts: bool,
 }
 
 impl Make {
     pub(super) fn plain(children: u8, strategy: Strategy) -> Self {
         let policies = vec![ChildPolicy::worker(); usize::from(children)];
         let (pasts, limits) = (Vec::new(), Vec::new());
-        Self { strategy, dynamic: false, policies, pasts, child_backoff: None, limits }
+        Self {
+            strategy,
+            dynamic: false,
+            policies,
+            pasts,
+            child_backoff: None,
+            limits,
+            order_limit: None,
+            retries_first_starts: false,
+        }
     }
 }
 
@@ -76,9 +88,24 @@ impl Arbitrary for Make {
             let strategy = if dynamic { Strategy::OneForOne } else { strategy };
             let second = Duration::from_secs(1);
             let child_backoff = per_child.then(|| Backoff::exponential(second, second * 4));
-            Self { strategy, dynamic, policies, pasts, child_backoff, limits }
+            Self {
+                strategy,
+                dynamic,
+                policies,
+                pasts,
+                child_backoff,
+                limits,
+                ..Self::plain(0, strategy)
+            }
         });
-        make.boxed()
+        let order_limits = prop::option::of((0_u64..20).prop_map(Duration::from_secs));
+        (make, order_limits, prop::bool::weighted(0.3))
+            .prop_map(|(make, order_limit, retries_first_starts)| Self {
+                order_limit,
+                retries_first_starts,
+                ..make
+            })
+            .boxed()
     }
 }
 

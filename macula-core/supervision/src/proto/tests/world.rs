@@ -13,7 +13,7 @@ use crate::exit::ExitReason;
 use crate::machine::Machine;
 use crate::path::ChildId;
 use crate::policy::{ChildPolicy, Intensity, Restart, Strategy, SupervisorFlags};
-use crate::proto::child::{StartCause, State};
+use crate::proto::child::{OwnStop, StartCause, State};
 use crate::proto::{
     AdminReply, AdminRequestId, ChildKey, FailureRow, GiveUpAction, Input, LifecycleChange, Output,
     Phase, Request, Spec, SupervisorMachine, SupervisorSettings, Target,
@@ -43,6 +43,9 @@ struct Birth {
 pub(super) struct World {
     plan: SupervisorMachine<u32>,
     dynamic: bool,
+    order_limit: Option<Duration>,
+    /// Time until which the shutdown of a dynamic supervisor keeps the order.
+    ordered_until: Option<Instant>,
     now: Instant,
     pub(super) restarts: Restarts,
     births: BTreeMap<ChildKey, Birth>,
@@ -77,6 +80,7 @@ impl World {
             (0..make.policies.len()).map(|at| listed(make, at, now)).collect();
         let settings = SupervisorSettings {
             intensity_of: own_intensity,
+            retries_first_start: if make.retries_first_starts { |_| true } else { |_| false },
             give_up: make.child_backoff.map_or(GiveUpAction::Release, |_| GiveUpAction::Keep),
             ..SupervisorSettings::new(flags)
         };
@@ -90,6 +94,8 @@ impl World {
             restarts: Restarts::new(make),
             plan,
             dynamic: make.dynamic,
+            order_limit: make.order_limit,
+            ordered_until: None,
             now,
             births: BTreeMap::new(),
             alive: BTreeMap::new(),
@@ -108,6 +114,9 @@ impl World {
             ending: false,
             finished: false,
         };
+        if let Some(limit) = make.order_limit {
+            world.plan.set_order_limit(limit);
+        }
         world.tell(Input::Boot);
         world
     }
@@ -139,7 +148,8 @@ impl World {
             76..=119 => self.end_one(whom),
             120..=179 => self.ask(what % 11, whom),
             180..=224 => self.next_deadline(),
-            225..=239 => self.idle(u64::from(whom)),
+            225..=231 => self.idle(u64::from(whom)),
+            232..=239 => self.begin_own_stop(whom),
             240..=254 => {
                 if let Some(key) = pick(self.alive.keys(), whom) {
                     self.alive.entry(key).and_modify(|alive| alive.hung = true);
@@ -156,7 +166,7 @@ impl World {
         self.births.remove(&key);
         match how {
             1 if !ended => {
-                if self.admin_start(key) {
+                if self.admin_start(key) && !self.is_retried(key) {
                     self.excused.insert(key);
                 }
                 let reason = ExitReason::panic("no", None);
@@ -186,6 +196,15 @@ impl World {
         })
     }
 
+    /// Returns `true` for the requested first start of a child that must run even if this start fails.
+    fn is_retried(&self, key: ChildKey) -> bool {
+        self.plan.retries_first_start(key)
+            && matches!(
+                self.plan.children[&key].state,
+                State::Starting { cause: StartCause::Admin { fresh: true, .. }, .. }
+            )
+    }
+
     fn end_early(&mut self, whom: u8) {
         let Some(key) = pick(self.births.keys(), whom) else { return };
         let birth = self.births[&key];
@@ -194,6 +213,15 @@ impl World {
             let reason = ExitReason::panic("at once", None);
             self.tell(Input::Exited { key, incarnation: birth.incarnation, reason });
         }
+    }
+
+    /// Lets a child begin a stop that only a kill or a random exit ends.
+    fn begin_own_stop(&mut self, whom: u8) {
+        let key = pick(self.alive.keys().chain(self.births.keys()), whom);
+        let Some(child) = key.and_then(|key| self.plan.children.get(&key)) else { return };
+        let id = child.id.clone();
+        self.plan.on_stopping(self.now, &id, child.incarnation);
+        self.drain(0);
     }
 
     fn end_one(&mut self, whom: u8) {
@@ -287,7 +315,7 @@ impl World {
         }
     }
 
-    fn next_deadline(&mut self) {
+    pub(super) fn next_deadline(&mut self) {
         if let Some((at, _)) = self.plan.poll_timeout() {
             self.now = self.now.max(at);
             self.plan.handle_timeout(self.now);
@@ -344,8 +372,8 @@ impl World {
                     self.note_stop(key);
                 }
             }
-            // A child that is killed because it hung was not requested to stop.
-            Output::Kill { key } if self.plan.children.get(&key).is_some_and(|c| c.is_up()) => {
+            // A child that is killed because it hung, in a handler or in its own stop, was not requested to stop.
+            Output::Kill { key } if self.is_killed_for_hang(key) => {
                 self.alive.entry(key).and_modify(|alive| alive.called = true);
             }
             Output::Stop { key } | Output::Kill { key } => {
@@ -379,7 +407,10 @@ impl World {
                 self.excused.extend(key);
                 self.given_up.extend(key);
             }
-            Output::Ending => self.ending = true,
+            Output::Ending => {
+                self.ending = true;
+                self.ordered_until = self.order_limit.map(|limit| self.now + limit);
+            }
             Output::Finish(_) => self.check_finish(),
             Output::Settle { .. }
             | Output::Report { .. }
@@ -388,6 +419,11 @@ impl World {
             | Output::KeepFailures { .. } => {}
             Output::Booted => assert!(!self.ending, "booted while ending"),
         }
+    }
+
+    fn is_killed_for_hang(&self, key: ChildKey) -> bool {
+        let child = self.plan.children.get(&key);
+        child.is_some_and(|child| child.is_up() || child.own_stop == Some(OwnStop::Killed))
     }
 
     fn check_start(&mut self, key: ChildKey, incarnation: u64) {
@@ -411,7 +447,7 @@ impl World {
             return;
         }
         self.stops.push(key);
-        if !self.dynamic {
+        if !self.dynamic || self.ordered_until.is_some_and(|until| self.now < until) {
             let rank = |key| self.plan.children.get(key).map_or(u64::MAX, |child| child.rank);
             let live = self.alive.keys().chain(self.births.keys());
             let later = live.filter(|other| rank(other) > rank(&key));

@@ -29,7 +29,8 @@ impl World {
         self.plan.wave.is_some()
             || self.plan.children.values().any(|child| {
                 use crate::proto::timer::ChildDeadline;
-                child.timer.is_some_and(|(_, due)| due != ChildDeadline::Probe)
+                child.own_stop.is_some()
+                    || child.timer.is_some_and(|(_, due)| due != ChildDeadline::Probe)
             })
     }
 

@@ -1,0 +1,87 @@
+//! The order of a dynamic supervisor's shutdown, children that stop themselves, and the time for accepted work.
+
+use std::time::Duration;
+
+use super::stepper::{SECOND, Stepper, TRANSIENT, WORKER, flags, spec};
+use crate::exit::ExitReason;
+use crate::policy::Strategy::{OneForAll, OneForOne};
+use crate::policy::{ChildPolicy, Shutdown, SupervisorFlags};
+use crate::proto::stops::ORDERED_MAX;
+use crate::proto::{Input, KILL_GRACE, ReportContext, Request};
+
+fn stop_itself(tree: &mut Stepper, id: &str) {
+    let child = tree.child(id).unwrap();
+    assert!(tree.machine.on_stopping(tree.now, &child.id, child.incarnation));
+}
+
+#[test]
+fn children_beyond_ordered_ones_stop_together_and_first() {
+    let mut tree = Stepper::dynamic(ORDERED_MAX, WORKER);
+    tree.machine.children_max = usize::MAX;
+    for id in ["a", "b"] {
+        tree.request(Request::Start(spec(id, WORKER)));
+        tree.started(id);
+    }
+    tree.machine.set_order_limit(SECOND);
+    assert_eq!(tree.shut_down(), "stop a, stop b");
+    assert_eq!(tree.stopped("b"), "");
+    assert_eq!(tree.stopped("a"), "stop #999");
+}
+
+#[test]
+fn own_stop_before_result_of_start_is_limited() {
+    let mut tree = Stepper::running(flags(OneForOne), &[TRANSIENT]);
+    tree.crashed("a");
+    stop_itself(&mut tree, "a");
+    tree.started("a");
+    assert_eq!(tree.expire(SECOND * 5), "kill a");
+    assert_eq!(tree.expire(KILL_GRACE), "");
+    assert_eq!(tree.reports.last(), Some(&ReportContext::Stuck));
+    assert_eq!(tree.exited("a", ExitReason::Normal), "start a");
+}
+
+#[test]
+fn own_stop_keeps_its_deadline_when_stop_is_requested() {
+    let mut tree = Stepper::running(flags(OneForOne), &[WORKER]);
+    stop_itself(&mut tree, "a");
+    tree.pass(SECOND * 3);
+    tree.request(Request::Terminate("a".into()));
+    assert_eq!(tree.expire(SECOND * 2), "kill a");
+    assert_eq!(tree.crashed("a"), "done");
+}
+
+#[test]
+fn own_stop_is_probed_until_its_deadline() {
+    let probed = ChildPolicy { liveness: Some(SECOND * 12), ..WORKER };
+    let mut tree = Stepper::running(flags(OneForOne), &[probed]);
+    let key = tree.child("a").unwrap().key;
+    stop_itself(&mut tree, "a");
+    assert_eq!(tree.expire(SECOND * 3), "probe a");
+    tree.input(Input::Pulse { key, incarnation: 1, liveness_count: 1 });
+    assert_eq!(tree.expire(SECOND * 2), "kill a");
+}
+
+#[test]
+fn only_final_stop_has_time_for_accepted_work() {
+    let time = |policy, intensity, cause: fn(&mut Stepper) -> String| {
+        let flags = SupervisorFlags { intensity, ..flags(OneForAll) };
+        let mut tree = Stepper::running(flags, &[WORKER, policy]);
+        let key = tree.child("b").unwrap().key;
+        assert_eq!(cause(&mut tree), "stop b");
+        tree.machine.finish_within(key)
+    };
+    let unlimited = ChildPolicy { shutdown: Shutdown::Infinity, ..WORKER };
+    let half = Duration::from_millis(2_500);
+    assert_eq!(time(WORKER, 1, Stepper::shut_down), half);
+    assert_eq!(time(unlimited, 1, Stepper::shut_down), SECOND * 60);
+    assert_eq!(time(WORKER, 1, |tree| tree.request(Request::Terminate("b".into()))), half);
+
+    assert!(time(WORKER, 1, |tree| tree.request(Request::RestartRunning("b".into()))).is_zero());
+    assert!(time(WORKER, 1, |tree| tree.crashed("a")).is_zero(), "a restart waits");
+    assert!(time(WORKER, 0, |tree| tree.crashed("a")).is_zero(), "a meltdown waits");
+    let nested = time(WORKER, 1, |tree| {
+        tree.machine.skip_accepted_work();
+        tree.shut_down()
+    });
+    assert!(nested.is_zero(), "the restart of a supervisor waits");
+}

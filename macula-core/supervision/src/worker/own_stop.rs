@@ -1,0 +1,37 @@
+//! Report of a stop to the supervisor, which limits its time even if the actor has stopped itself.
+
+use std::future::poll_fn;
+use std::pin::pin;
+
+use crate::context::TreePosition;
+use crate::path::ChildId;
+
+/// Runs the last code of an incarnation, and tells the supervisor when that code first waits.
+///
+/// Code that ends at once needs no limit, so it costs the supervisor nothing.
+pub(super) async fn within_stop_limit<F: Future>(
+    position: &TreePosition,
+    incarnation: u64,
+    code: F,
+) -> F::Output {
+    let mut code = pin!(code);
+    let mut is_reported = false;
+    poll_fn(|context| {
+        let poll = code.as_mut().poll(context);
+        if poll.is_pending() && !is_reported {
+            is_reported = true;
+            report_stopping(position, incarnation);
+        }
+        poll
+    })
+    .await
+}
+
+fn report_stopping(position: &TreePosition, incarnation: u64) {
+    if let Some((path, tree)) = position.with_tree()
+        && let Some(parent) = path.parent()
+        && let Some(supervisor) = tree.supervisor(&parent)
+    {
+        supervisor.note_stopping(&ChildId::unchecked(path.name()), incarnation);
+    }
+}

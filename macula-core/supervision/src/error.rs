@@ -110,6 +110,9 @@ pub enum UnusedPolicy {
         "the root has no supervisor: its table takes only `strategy`, `intensity`, `period` and `auto_shutdown`"
     )]
     RootPolicy,
+    /// The table of a supervisor or a task sets a mailbox.
+    #[error("{0} has no mailbox: move `mailbox` to the table of an actor")]
+    NoMailbox(Path),
 }
 
 /// Reason why a tree has not run until a signal and then stopped gracefully.

@@ -233,7 +233,9 @@ pub use forward::{ActorRefExt, IntoStream};
 pub use guard::{current_path, path_of};
 pub use load::ActorLoad;
 pub use mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting};
-pub use overrides::{BackoffOverride, Override, Overrides, PolicySource, PolicyValue};
+pub use overrides::{
+    BackoffOverride, MailboxOverride, Override, Overrides, PolicySource, PolicyValue,
+};
 pub use partition::{PARTITIONS_MAX, PartitionError, PartitionSupervisor, Partitions};
 pub use policy::{
     AutoShutdown, Backoff, ChildKind, ChildPolicy, Restart, Shutdown, Strategy, SupervisorFlags,

@@ -1,17 +1,20 @@
 //! Policy overrides from the configuration, by path in the tree.
 
+mod mailbox;
 mod table;
 mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::mailbox::Mailbox;
 use crate::path::{Path, PathInternals as _};
 
 use super::policy::{
     AutoShutdown, Backoff, ChildPolicy, Intensity, Restart, Shutdown, Strategy, SupervisorFlags,
 };
 
+pub use mailbox::MailboxOverride;
 pub(crate) use values::PolicyValues;
 pub use values::{PolicySource, PolicyValue};
 
@@ -115,6 +118,31 @@ impl BackoffOverride {
             reset_after: self.reset_after.unwrap_or(backoff.reset_after),
         }
     }
+
+    /// Applies the overrides of a child to the back-off of its supervisor.
+    ///
+    /// An inherited `initial` or `max` moves to the other value if they would conflict. So a change of the supervisor
+    /// never makes the policy of a child invalid.
+    pub(crate) fn inherit(&self, supervisor: Backoff) -> Backoff {
+        let mut backoff = self.apply(supervisor);
+        if self.initial.is_none() {
+            backoff.initial = backoff.initial.min(backoff.max);
+        }
+        if self.max.is_none() {
+            backoff.max = backoff.max.max(backoff.initial);
+        }
+        backoff
+    }
+
+    /// Returns these overrides, with those of `general` where a field is not set.
+    fn or(self, general: Self) -> Self {
+        Self {
+            initial: self.initial.or(general.initial),
+            max: self.max.or(general.max),
+            jitter: self.jitter.or(general.jitter),
+            reset_after: self.reset_after.or(general.reset_after),
+        }
+    }
 }
 
 /// Overrides for all paths.
@@ -127,7 +155,9 @@ impl BackoffOverride {
 pub struct Overrides {
     policies: BTreeMap<Path, Override>,
     backoffs: BTreeMap<Path, BackoffOverride>,
-    /// Keys of both maps that have wildcards, by their number.
+    /// Only paths that set a value have an entry.
+    mailboxes: BTreeMap<Path, MailboxOverride>,
+    /// Keys of the maps that have wildcards, by their number.
     patterns: BTreeSet<(usize, Path)>,
 }
 
@@ -145,6 +175,17 @@ impl Overrides {
         self.backoffs.insert(path, values);
     }
 
+    /// Sets single values of the mailbox at a path, and replaces earlier ones. A running actor gets the values at its
+    /// next start.
+    pub fn set_mailbox(&mut self, path: Path, values: MailboxOverride) {
+        if values == MailboxOverride::default() {
+            self.mailboxes.remove(&path);
+        } else {
+            self.add_pattern(&path);
+            self.mailboxes.insert(path, values);
+        }
+    }
+
     /// Returns the overrides of a path, without single values of its back-off.
     #[must_use]
     pub fn get(&self, path: &Path) -> Override {
@@ -156,19 +197,45 @@ impl Overrides {
 
     /// Applies all overrides of a path to the policy of the child there.
     #[must_use]
-    pub fn apply(&self, path: &Path, mut policy: ChildPolicy) -> ChildPolicy {
+    pub fn apply(&self, path: &Path, policy: ChildPolicy) -> ChildPolicy {
+        let policy = self.get(path).apply(policy);
+        ChildPolicy { backoff: self.backoff_values(path).apply(policy.backoff), ..policy }
+    }
+
+    /// Returns the single values of the back-off at a path. A whole back-off discards those of more general paths.
+    pub(crate) fn backoff_values(&self, path: &Path) -> BackoffOverride {
+        let mut values = BackoffOverride::default();
         for key in self.matching_keys(path) {
-            if let Some(overrides) = self.policies.get(key) {
-                policy = overrides.apply(policy);
-            }
-            let values = self.backoffs.get(key).copied().unwrap_or_default();
-            policy.backoff = values.apply(policy.backoff);
+            let own = self.backoffs.get(key).copied().unwrap_or_default();
+            let sets_whole = self.policies.get(key).is_some_and(|table| table.backoff.is_some());
+            values = if sets_whole { own } else { own.or(values) };
         }
-        policy
+        values
+    }
+
+    /// Applies all overrides of a path to the mailbox of the worker there.
+    pub(crate) fn mailbox(&self, path: &Path, code: Mailbox) -> Mailbox {
+        if self.mailboxes.is_empty() {
+            return code;
+        }
+        let tables = self.matching_keys(path).into_iter().filter_map(|key| self.mailboxes.get(key));
+        tables.fold(code, |mailbox, values| values.apply(mailbox))
+    }
+
+    /// Returns the limit on the run time of the task at a path.
+    ///
+    /// The `liveness` of a pattern is meant for single messages, and a task may wait forever. So only the task's own path
+    /// changes the limit.
+    pub(crate) fn task_liveness(
+        &self,
+        path: &Path,
+        declared: Option<Duration>,
+    ) -> Option<Duration> {
+        self.policies.get(path).and_then(|own| own.liveness).unwrap_or(declared)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.policies.is_empty() && self.backoffs.is_empty()
+        self.policies.is_empty() && self.backoffs.is_empty() && self.mailboxes.is_empty()
     }
 
     /// Applies the overrides of a path to the intensity of the worker there.
@@ -179,12 +246,13 @@ impl Overrides {
         &self,
         path: &Path,
         declared: Option<Intensity>,
+        supervisor_period: Duration,
     ) -> Option<Intensity> {
         let base = match declared {
             Some(declared) => declared,
             None => Intensity {
                 restarts: self.policies.get(path)?.intensity?,
-                period: SupervisorFlags::default().period,
+                period: supervisor_period,
             },
         };
 
@@ -220,12 +288,18 @@ impl Overrides {
         let without_flags =
             Override { strategy: None, intensity: None, period: None, auto_shutdown: None, ..own };
         without_flags != Override::default()
+            || self.sets_mailbox(path)
             || self.backoffs.get(path).is_some_and(|values| *values != BackoffOverride::default())
+    }
+
+    /// Returns `true` if this very path or pattern sets a value of the mailbox.
+    pub(super) fn sets_mailbox(&self, path: &Path) -> bool {
+        self.mailboxes.contains_key(path)
     }
 
     /// Returns all paths and patterns that have overrides.
     pub(super) fn paths(&self) -> impl Iterator<Item = &Path> {
-        self.policies.keys().chain(self.backoffs.keys())
+        self.policies.keys().chain(self.backoffs.keys()).chain(self.mailboxes.keys())
     }
 
     /// Returns the overrides of all paths, without single values of their back-offs.

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -19,8 +20,8 @@ use super::exit::ExitReason;
 use super::policy::{Backoff, Restart};
 use super::promise::Promise;
 use super::record::wait_for;
-use super::supervisor::{Init, Supervisor, SupervisorHandle};
-use super::worker::{TaskWorker, Worker, catch_panic};
+use super::supervisor::{Init, Supervisor, SupervisorHandle, SupervisorRecord};
+use super::worker::{JobLiveness, TaskWorker, Worker, catch_panic};
 
 /// Maximum number of workers of a pool.
 pub const POOL_WORKERS_MAX: usize = 4_096;
@@ -28,7 +29,7 @@ pub const POOL_WORKERS_MAX: usize = 4_096;
 /// Default length of the queue of a pool, in calls.
 const QUEUE_LEN_MAX_DEFAULT: usize = 1_024;
 
-/// Immediate restarts of a worker in [`PERIOD`]. Further ones are delayed by [`BACKOFF`].
+/// Immediate restarts of a worker in [`PERIOD`]. Further ones are delayed by [`BACKOFF`], until a call succeeds.
 const INTENSITY: u32 = 5;
 
 /// The period of [`INTENSITY`].
@@ -187,7 +188,7 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
         let ids = 0..workers.clamp(1, POOL_WORKERS_MAX);
         let supervisor = Supervisor::new(id)?.intensity(INTENSITY, PERIOD).backoff(BACKOFF);
         Ok(Self {
-            supervisor: supervisor.intensity_per_child(),
+            supervisor: supervisor.intensity_per_child().of_pool(),
             ids: ids.map(|index| ChildId::new(index.to_string())).collect::<Result<_, _>>()?,
             backoff: Backoff::NONE,
             queue_len_max: QUEUE_LEN_MAX_DEFAULT,
@@ -216,7 +217,9 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
     }
 
     /// Sets the delay before the restart of a worker. Default: none for 5 restarts in 10 seconds,
-    /// then 0.1 to 5 seconds.
+    /// then 0.1 to 5 seconds, until any call of the pool succeeds.
+    ///
+    /// A back-off that is set here delays every restart. A successful call resets it to its initial delay.
     #[must_use]
     pub fn backoff(self, backoff: Backoff) -> Self {
         Self { backoff, ..self }
@@ -238,6 +241,7 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
             queue_len_max,
             retry,
             run,
+            recovery: PoolRecovery::default(),
         });
 
         let opened = Arc::clone(&shared);
@@ -251,6 +255,7 @@ impl<Q: Send + 'static, R: Send + 'static> WorkerPool<Q, R> {
 
         let workers = ids.into_iter().map(|id| worker(id, &shared).backoff(backoff));
         let (spec, supervisor) = workers.fold(supervisor, Supervisor::child).split();
+        shared.recovery.supervisor.get_or_init(|| supervisor.downgrade());
         (spec, PoolHandle { shared, supervisor })
     }
 }
@@ -282,11 +287,15 @@ fn worker<Q: Send + 'static, R: Send + 'static>(
     pool: &Arc<PoolShared<Q, R>>,
 ) -> Worker<TaskWorker> {
     let pool = Arc::clone(pool);
+    let exited = Arc::clone(&pool);
     let reply = Promise::new(None);
     let current = reply.clone();
     Worker::task_with_id(id, move || run_jobs(Arc::clone(&pool), current.clone()))
         .restart(Restart::Permanent)
-        .on_exit(move |reason| reply.resolve(Err(PoolError::WorkerExited(reason.clone()))))
+        .on_exit(move |reason| {
+            exited.recovery.note_exit();
+            reply.resolve(Err(PoolError::WorkerExited(reason.clone())));
+        })
 }
 
 /// Runs one call after the other. `current` holds the reply to the call that runs.
@@ -294,20 +303,23 @@ async fn run_jobs<Q, R>(
     pool: Arc<PoolShared<Q, R>>,
     current: Promise<Result<R, PoolError>>,
 ) -> Result<(), ExitReason> {
+    let liveness = JobLiveness::current();
     loop {
-        let (job, _running) = wait_for(&pool.change, || pool.take()).await;
+        let (job, _running) = liveness.idle(wait_for(&pool.change, || pool.take())).await;
         let PoolJob { input, reply, cancelled, hold } = job;
         current.set(reply);
 
-        match &pool.run {
+        let output = match &pool.run {
             JobFn::Async(run) => tokio::select! {
                 biased;
-                output = run(input) => current.resolve(Ok(output)),
+                output = run(input) => output,
                 // The reply has no receiver any more. The next job replaces it.
-                _ = cancelled => {}
+                _ = cancelled => continue,
             },
-            JobFn::Blocking(run) => current.resolve(Ok(run(input).await?)),
-        }
+            JobFn::Blocking(run) => run(input).await?,
+        };
+        pool.recovery.note_success();
+        current.resolve(Ok(output));
         drop(hold);
     }
 }
@@ -345,6 +357,7 @@ struct PoolShared<Q, R> {
     queue_len_max: usize,
     retry: Option<JobRetry<Q>>,
     run: JobFn<Q, R>,
+    recovery: PoolRecovery,
 }
 
 impl<Q, R> PoolShared<Q, R> {
@@ -392,6 +405,30 @@ impl<Q, R> PoolShared<Q, R> {
         let jobs = std::mem::take(&mut queue.jobs);
         drop(queue);
         drop(jobs);
+    }
+}
+
+/// End of the back-off of a pool at its next success, which shows that single inputs have caused the failures.
+#[derive(Default)]
+struct PoolRecovery {
+    /// True if a worker has exited since the last success.
+    has_failed: AtomicBool,
+    supervisor: OnceLock<Weak<SupervisorRecord>>,
+}
+
+impl PoolRecovery {
+    fn note_exit(&self) {
+        self.has_failed.store(true, Ordering::Relaxed);
+    }
+
+    fn note_success(&self) {
+        // The load comes first, so that the workers of a healthy pool do not write to a shared cache line.
+        if self.has_failed.load(Ordering::Relaxed)
+            && self.has_failed.swap(false, Ordering::Relaxed)
+            && let Some(supervisor) = self.supervisor.get().and_then(Weak::upgrade)
+        {
+            supervisor.end_backoffs();
+        }
     }
 }
 

@@ -54,7 +54,7 @@ pub use messages::{
     AdminReply, AdminRequestId, ChildCounts, ChildFate, ChildInfo, ChildKey, ChildState,
     FailureRow, Input, LifecycleChange, Output, ReportContext, Request, Spec, Target,
 };
-pub(crate) use settings::{GiveUpAction, SupervisorSettings};
+pub(crate) use settings::{ChildWork, GiveUpAction, SupervisorSettings};
 
 /// Time after a kill until a child is reported as stuck. A kill takes effect at the next await;
 /// only code that never awaits outlives it.

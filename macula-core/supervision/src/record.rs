@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use super::exit::ExitReason;
+use super::mailbox::Mailbox;
 use super::proto::{ChildFate, FailureRow};
 
 /// Availability of a child for messages.
@@ -134,6 +135,11 @@ pub(crate) trait ChildRecord: Any + Send + Sync {
     /// turns are short and never wait.
     fn liveness_count(&self) -> u64 {
         0
+    }
+
+    /// Returns the mailbox that the code gives a worker, without overrides.
+    fn mailbox(&self) -> Option<Mailbox> {
+        None
     }
 
     /// Returns the load of a worker.

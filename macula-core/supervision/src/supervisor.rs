@@ -9,7 +9,7 @@ mod sample;
 mod tree;
 
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::path::{ANY, ChildId, InvalidId, Path};
@@ -23,7 +23,8 @@ use super::overrides::Overrides;
 use super::policy::{
     AutoShutdown, Backoff, ChildPolicy, Restart, Shutdown, Strategy, SupervisorFlags,
 };
-use super::proto::{GiveUpAction, Request, Spec, SupervisorMachine, SupervisorSettings};
+use super::proto::{ChildWork, GiveUpAction, Request, Spec, SupervisorMachine, SupervisorSettings};
+use super::worker::work_of;
 
 pub use handle::{StartedChild, SupervisorHandle};
 pub use launch::SupervisorInternals;
@@ -68,6 +69,7 @@ pub struct Supervisor {
     order_limit: Option<Duration>,
     hook: Option<ExitHook>,
     init: Option<InitHook>,
+    work_of: fn(&Launcher) -> ChildWork,
 }
 
 impl Debug for Supervisor {
@@ -100,6 +102,7 @@ impl Supervisor {
             order_limit: None,
             hook: None,
             init: None,
+            work_of,
         })
     }
 
@@ -218,6 +221,11 @@ impl Supervisor {
         Self { intensity_per_child: true, ..self }
     }
 
+    /// Marks the children as workers of a pool: tasks whose `liveness` limits each job.
+    pub(crate) fn of_pool(self) -> Self {
+        Self { work_of: |_| ChildWork::Other, ..self }
+    }
+
     /// Checks the flags and the list, as OTP's `check_childspecs` does, without starting anything.
     ///
     /// # Errors
@@ -252,6 +260,9 @@ impl Supervisor {
             if !fits_child(&ids, &self.list, overrides.sets_flags(path)) {
                 return Err(UnusedPolicy::WorkerFlag(path.clone()));
             }
+            if overrides.sets_mailbox(path) && !fits_actor(&ids, &self.list) {
+                return Err(UnusedPolicy::NoMailbox(path.clone()));
+            }
         }
         Ok(())
     }
@@ -285,7 +296,25 @@ fn fits_child(ids: &[&str], children: &[ChildSpec], needs_supervisor: bool) -> b
     })
 }
 
+/// Returns `true` if the ids of a path or a pattern can lead to a child with a mailbox.
+fn fits_actor(ids: &[&str], children: &[ChildSpec]) -> bool {
+    let Some((first, rest)) = ids.split_first() else { return false };
+    let id_fits = |id: &ChildId| *first == id.as_str() || *first == ANY;
+    children.iter().filter(|child| child.id().is_some_and(id_fits)).any(|child| {
+        if rest.is_empty() {
+            return matches!(work_of(&child.launcher), ChildWork::Messages(_));
+        }
+        let is_dynamic = child.supervisor().is_some_and(|(_flags, is_dynamic)| is_dynamic);
+        is_dynamic || fits_actor(rest, child.children())
+    })
+}
+
 impl SupervisorHandle {
+    /// Returns a reference that a child can hold without keeping its supervisor in memory.
+    pub(crate) fn downgrade(&self) -> Weak<SupervisorRecord> {
+        Arc::downgrade(&self.0)
+    }
+
     /// Replaces flags and list by those of another spec, while the children run on. OTP's
     /// `code_change`.
     ///

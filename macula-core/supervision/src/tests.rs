@@ -11,6 +11,7 @@ mod linked;
 mod mailboxes;
 mod ownership;
 mod load;
+mod overrides;
 mod pauses;
 mod policies;
 mod stop_limits;

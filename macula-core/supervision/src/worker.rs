@@ -41,6 +41,7 @@ use variant::VariantNames;
 
 pub use handle::{ActorCallError, Handle, HandleInternals};
 pub(crate) use record::WorkerRecord;
+pub(crate) use task::{JobLiveness, work_of};
 pub use task::{RunTask, TaskWorker};
 pub use watch::{catch_panic, watched};
 

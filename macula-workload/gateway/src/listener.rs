@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use futures_util::future::BoxFuture;
+use macula_core::supervision::background::endless;
 use macula_workload::{Node, Result};
 use parking_lot::Mutex;
 
@@ -117,7 +118,7 @@ impl Serve {
         });
 
         let name = format!("gateway-{}", address.port());
-        self.node.spawn_task(name, move || Arc::clone(&server).run()).await?;
+        self.node.spawn_task(name, move || endless(Arc::clone(&server).run())).await?;
         tracing::info!(%address, "gateway is listening");
         Ok(address)
     }

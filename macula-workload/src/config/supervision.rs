@@ -7,16 +7,27 @@ use std::time::Duration;
 use macula_core::path::Path;
 use macula_core::supervision::policy::INTENSITY_MAX;
 use macula_core::supervision::{
-    AutoShutdown, Backoff, BackoffOverride, Override, Restart, Shutdown, Strategy,
+    AutoShutdown, Backoff, BackoffOverride, MailboxOverride, Overflow, Override, Restart, Shutdown,
+    Strategy, WhileRestarting,
 };
 use serde_json::json;
 
-use super::entry::{ConfigEntry, set};
+use super::entry::{ConfigEntry, DURATION_MAX, set};
 use super::error::{Error, Problem};
 use super::table::{Table, duration_schema};
 
 /// Default of `backoff`, as TOML.
 const BACKOFF: &str = "{ initial = \"0s\", max = \"0s\", jitter = 0.0, reset_after = \"1m\" }";
+
+/// Default of `mailbox`, as TOML.
+const MAILBOX: &str =
+    r#"{ capacity = 4096, overflow = "refuse", while_restarting = "fail_fast", timeout = "5s" }"#;
+
+const OVERFLOWS: &[(&str, Overflow)] = &[
+    ("refuse", Overflow::Refuse),
+    ("wait", Overflow::Wait),
+    ("drop_oldest", Overflow::DropOldest),
+];
 
 const STRATEGIES: &[(&str, Strategy)] = &[
     ("one_for_one", Strategy::OneForOne),
@@ -68,9 +79,29 @@ macula_core::settings! {
         /// up to `max`. `jitter` varies the delay in both directions, as a fraction: 0.0 to 1.0. After
         /// `reset_after` without a failure the delay starts at `initial` again. "none" disables the delay.
         backoff: Option<PartialBackoff> = None;
-        /// Time limit for handling one message. An actor that takes longer is killed, which counts as a
-        /// failure. "none" sets no limit.
+        /// Time limit of an actor for one message, or of a pool's worker for one call. A child that takes
+        /// longer is killed, which counts as a failure. For a task, the key limits the whole run, and sections
+        /// with `*` do not apply. "none" sets no limit.
         liveness: Option<Option<Duration>> = None;
+        /// Mailbox of an actor below `workload`, from its next start on. `capacity`: the maximum number of
+        /// queued messages. `overflow`: "refuse", "wait" or "drop_oldest". `while_restarting`: "fail_fast", `{
+        /// wait = "2s" }` or `{ stash = 100 }`. `timeout`: the time limit of calls.
+        mailbox: Option<PartialMailbox> = None;
+    }
+}
+
+macula_core::settings! {
+    /// Configured part of a mailbox.
+    #[derive(Debug, Clone, Copy, PartialEq)]
+    pub(super) struct PartialMailbox {
+        /// Maximum number of queued messages.
+        capacity: Option<usize> = None;
+        /// Policy for messages to a full mailbox.
+        overflow: Option<Overflow> = None;
+        /// Policy for messages while the actor restarts.
+        while_restarting: Option<WhileRestarting> = None;
+        /// Time limit of calls.
+        timeout: Option<Duration> = None;
     }
 }
 
@@ -114,6 +145,17 @@ impl Section {
             self.backoff.unwrap_or_default();
         BackoffOverride { initial, max, jitter, reset_after }
     }
+
+    /// Returns the configured values of the mailbox.
+    pub(super) fn to_mailbox_override(&self) -> MailboxOverride {
+        let configured = self.mailbox.unwrap_or_default();
+        let mut values = MailboxOverride::default();
+        values.capacity = configured.capacity;
+        values.overflow = configured.overflow;
+        values.while_restarting = configured.while_restarting;
+        values.timeout = configured.timeout;
+        values
+    }
 }
 
 /// Returns the keys of supervisors. A worker has only `intensity` and `period` of them.
@@ -134,10 +176,12 @@ pub(super) fn supervisor_keys() -> Table<Section> {
         })
 }
 
-/// Returns the keys that all children have.
+/// Returns the keys of children. Only an actor has `mailbox`.
 pub(super) fn child_keys() -> Table<Section> {
     let backoff = backoff_keys();
     let backoff_schema = backoff.to_schema();
+    let mailbox = mailbox_keys();
+    let mailbox_schema = mailbox.to_schema();
     Table::<Section>::new()
         .word("restart", "permanent", RESTARTS, |section, word| section.restart = Some(word))
         .key("shutdown", "\"5s\"", |section, entry| {
@@ -169,6 +213,64 @@ pub(super) fn child_keys() -> Table<Section> {
             set(&mut section.liveness, liveness.map(Some))
         })
         .schema(duration_schema("none|"))
+        .key("mailbox", MAILBOX, move |section, entry| {
+            let table = entry.as_table("a table such as { capacity = 100 }")?;
+            mailbox.parse(section.mailbox.get_or_insert_default(), entry.text, table)
+        })
+        .schema(mailbox_schema)
+}
+
+/// Returns the keys of `mailbox = { }`.
+fn mailbox_keys() -> Table<PartialMailbox> {
+    let max = MailboxOverride::CAPACITY_MAX;
+    let messages = json!({ "type": "integer", "minimum": 1, "maximum": max });
+    let while_restarting = json!({
+        "type": ["object", "string"],
+        "pattern": "^fail_fast$",
+        "properties": { "wait": duration_schema(""), "stash": messages },
+        "additionalProperties": false,
+        "minProperties": 1,
+        "maxProperties": 1,
+    });
+
+    Table::<PartialMailbox>::new()
+        .key("capacity", "4096", |mailbox, entry| {
+            set(&mut mailbox.capacity, message_count(entry).map(Some))
+        })
+        .schema(messages)
+        .word("overflow", "refuse", OVERFLOWS, |mailbox, word| mailbox.overflow = Some(word))
+        .key("while_restarting", "\"fail_fast\"", |mailbox, entry| {
+            set(&mut mailbox.while_restarting, parse_while_restarting(entry).map(Some))
+        })
+        .schema(while_restarting)
+        .key("timeout", "\"5s\"", |mailbox, entry| {
+            let timeout = entry.duration_in(MailboxOverride::TIMEOUT_MIN, DURATION_MAX);
+            set(&mut mailbox.timeout, timeout.map(Some))
+        })
+        .schema(duration_schema(""))
+}
+
+fn message_count(entry: &ConfigEntry<'_>) -> Result<usize, Error> {
+    let count = entry.integer(1, MailboxOverride::CAPACITY_MAX as u64)?;
+    Ok(usize::try_from(count).unwrap_or(MailboxOverride::CAPACITY_MAX))
+}
+
+fn parse_while_restarting(entry: &ConfigEntry<'_>) -> Result<WhileRestarting, Error> {
+    let expected =
+        r#""fail_fast", or a table with one key, such as { wait = "2s" } or { stash = 100 }"#;
+    if entry.value.get_ref().as_str() == Some("fail_fast") {
+        return Ok(WhileRestarting::FailFast);
+    }
+
+    let table = entry.as_table(expected)?;
+    let only = table.iter().next().filter(|_| table.len() == 1);
+    let (key, value) = only.ok_or_else(|| entry.wrong(expected))?;
+    let inner = ConfigEntry { text: entry.text, key, value };
+    match inner.name() {
+        "wait" => inner.duration().map(WhileRestarting::Wait),
+        "stash" => message_count(&inner).map(WhileRestarting::Stash),
+        _ => Err(inner.unknown(&["wait", "stash"])),
+    }
 }
 
 /// Returns the keys of `backoff = { }`.

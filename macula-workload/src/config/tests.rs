@@ -238,6 +238,10 @@ fn tree_without_node_reads_same_policies_as_node() {
         shutdown = "3s"
         liveness = "1500ms"
         backoff = { initial = "100ms", max = "10s", jitter = 0.2, reset_after = "1h" }
+        mailbox = { capacity = 9, overflow = "drop_oldest", while_restarting = { stash = 3 }, timeout = "2s" }
+
+        [supervision."workload/rooms/*"]
+        mailbox = { overflow = "wait", while_restarting = { wait = "1s" } }
     "#;
     for key in super::supervision::SECTION.names() {
         assert!(policies.contains(&format!(" {key} = ")), "the test lacks the key {key}");
@@ -247,6 +251,25 @@ fn tree_without_node_reads_same_policies_as_node() {
         load(policies, &[], &[]).unwrap().overrides(&tree()).unwrap(),
         tables["supervision"]
     );
+}
+
+#[test]
+fn invalid_mailbox_is_refused_with_its_reason() {
+    for (path, mailbox, reason) in [
+        ("workload/matchmaker", "100", "a table such as { capacity = 100 }"),
+        ("workload/matchmaker", "{ capacty = 1 }", "did you mean `capacity`?"),
+        ("workload/matchmaker", "{ capacity = 0 }", "`capacity`"),
+        ("workload/matchmaker", "{ overflow = 'drop' }", "drop_oldest"),
+        ("workload/matchmaker", "{ timeout = '0s' }", "1ms"),
+        ("workload/matchmaker", "{ while_restarting = 'stash' }", "{ stash = 100 }"),
+        ("workload/matchmaker", "{ while_restarting = { wait = '1s', stash = 1 } }", "one key"),
+        ("workload", "{ capacity = 1 }", "found the supervisor `workload`"),
+        ("platform/replicator/crdt", "{ capacity = 1 }", "found the node's own worker"),
+    ] {
+        let file = format!("[supervision.'{path}']\nmailbox = {mailbox}\n");
+        let error = load(&file, &[], &[]).and_then(|config| config.overrides(&tree())).unwrap_err();
+        assert!(error.to_string().contains(reason), "{file}{error}");
+    }
 }
 
 #[test]

@@ -89,12 +89,16 @@ fn overrides(
     for (path, section) in sections {
         if let Some(child) = declared.get(path) {
             faults.push_all(misplaced(path, sources, child));
+            if let Some(fault) = misplaced_mailbox(path, sources, child) {
+                faults.push(fault);
+            }
         } else if !starts_at_run_time(path, &declared) && !fits_declared_workload(path, &declared) {
             let location = sources.innermost(&section_path(path));
             faults.push(Diagnostic { place: location, problem: unknown_path(path, &declared) });
         }
         overrides.set(path.clone(), section.to_override());
         overrides.set_backoff(path.clone(), section.to_backoff_override());
+        overrides.set_mailbox(path.clone(), section.to_mailbox_override());
     }
 
     faults.sort();
@@ -157,7 +161,8 @@ fn fits_declared_workload(pattern: &Path, declared: &DeclaredChildren<'_>) -> bo
 /// Returns the errors for keys that have no meaning for the child at the path.
 fn misplaced(path: &Path, sources: &Sources, child: &DeclaredChild<'_>) -> Vec<Diagnostic> {
     let of_supervisors = supervisor_keys().names();
-    let of_children = child_keys().names();
+    let mut of_children = child_keys().names();
+    of_children.retain(|key| *key != "mailbox" || is_in_workload(path));
     let is_worker = child.spec.supervisor().is_none();
     let is_root = child.parent.is_none();
     let (invalid, valid) = match (is_worker, is_root) {
@@ -186,6 +191,25 @@ fn misplaced(path: &Path, sources: &Sources, child: &DeclaredChild<'_>) -> Vec<D
         Some(Diagnostic { place: location, problem })
     });
     misplaced.collect()
+}
+
+/// Returns the error for a mailbox in the section of a supervisor, or of one of the node's own workers.
+fn misplaced_mailbox(
+    path: &Path,
+    sources: &Sources,
+    child: &DeclaredChild<'_>,
+) -> Option<Diagnostic> {
+    let location = sources.get(&join(&section_path(path), "mailbox"))?.clone();
+    let found = match child.spec.supervisor() {
+        Some(_) => format!("the supervisor `{path}`"),
+        None if is_in_workload(path) => return None,
+        None => format!("the node's own worker `{path}`"),
+    };
+
+    let expected =
+        "in the section of an actor of the program, such as \"workload/lobby\" or \"workload/*\"";
+    let problem = Problem::WrongType { key: "mailbox".to_owned(), expected, found };
+    Some(Diagnostic { place: location, problem })
 }
 
 /// Returns the error for a path that does not exist.

@@ -8,7 +8,8 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, MapAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::{BackoffOverride, Override, Overrides};
+use super::{BackoffOverride, MailboxOverride, Override, Overrides};
+use crate::mailbox::{Overflow, WhileRestarting};
 use crate::path::Path;
 use crate::policy::{
     AutoShutdown, Backoff, DURATION_MAX, INTENSITY_MAX, Restart, Shutdown, Strategy,
@@ -37,6 +38,7 @@ impl<'de> Deserialize<'de> for Overrides {
                 auto_shutdown: table.auto_shutdown,
             };
             overrides.set(path.clone(), policy);
+            overrides.set_mailbox(path.clone(), table.mailbox);
             overrides.set_backoff(path, table.backoff.values);
         }
         Ok(overrides)
@@ -61,6 +63,35 @@ struct PolicyTable {
     backoff: BackoffSetting,
     #[serde(deserialize_with = "liveness")]
     liveness: Option<Option<Duration>>,
+    #[serde(deserialize_with = "mailbox")]
+    mailbox: MailboxOverride,
+}
+
+/// Keys of `mailbox`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a table such as { capacity = 100 }")]
+struct MailboxTable {
+    capacity: Option<usize>,
+    overflow: Option<OverflowSetting>,
+    while_restarting: Option<WhileRestartingSetting>,
+    #[serde(deserialize_with = "duration")]
+    timeout: Option<Duration>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum OverflowSetting {
+    Refuse,
+    Wait,
+    DropOldest,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum WhileRestartingSetting {
+    FailFast,
+    Wait(String),
+    Stash(usize),
 }
 
 /// Keys of `backoff`.
@@ -109,6 +140,38 @@ impl<'de> Visitor<'de> for BackoffVisitor {
 
 fn backoff<'de, D: Deserializer<'de>>(value: D) -> Result<BackoffSetting, D::Error> {
     value.deserialize_any(BackoffVisitor)
+}
+
+fn mailbox<'de, D: Deserializer<'de>>(value: D) -> Result<MailboxOverride, D::Error> {
+    let MailboxTable { capacity, overflow, while_restarting, timeout } =
+        MailboxTable::deserialize(value)?;
+    if timeout.is_some_and(|timeout| timeout < MailboxOverride::TIMEOUT_MIN) {
+        return Err(de::Error::custom("`timeout` must be at least 1ms"));
+    }
+
+    let capacity = capacity.map(|count| check_messages("capacity", count)).transpose()?;
+    let overflow = overflow.map(|overflow| match overflow {
+        OverflowSetting::Refuse => Overflow::Refuse,
+        OverflowSetting::Wait => Overflow::Wait,
+        OverflowSetting::DropOldest => Overflow::DropOldest,
+    });
+    let while_restarting = while_restarting.map(|setting| match setting {
+        WhileRestartingSetting::FailFast => Ok(WhileRestarting::FailFast),
+        WhileRestartingSetting::Wait(text) => parse_duration(&text, "").map(WhileRestarting::Wait),
+        WhileRestartingSetting::Stash(count) => {
+            check_messages("stash", count).map(WhileRestarting::Stash)
+        }
+    });
+    let while_restarting = while_restarting.transpose()?;
+    Ok(MailboxOverride { capacity, overflow, while_restarting, timeout })
+}
+
+fn check_messages<E: de::Error>(key: &str, count: usize) -> Result<usize, E> {
+    let max = MailboxOverride::CAPACITY_MAX;
+    if (1..=max).contains(&count) {
+        return Ok(count);
+    }
+    Err(E::custom(format!("`{key}` must be from 1 to {max}, found {count}")))
 }
 
 fn intensity<'de, D: Deserializer<'de>>(value: D) -> Result<Option<u32>, D::Error> {
@@ -175,6 +238,12 @@ mod tests {
             ("[a]\nliveness = '3'", r#"or "none""#),
             ("[a]\nbackoff = '1s'", "expected a table such as"),
             ("[a]\nbackoff = { first = '1s' }", "unknown field `first`"),
+            ("[a]\nmailbox = 5", "expected a table such as"),
+            ("[a]\nmailbox.size = 5", "unknown field `size`"),
+            ("[a]\nmailbox.capacity = 0", "`capacity` must be from 1"),
+            ("[a]\nmailbox.overflow = 'drop'", "`drop_oldest`"),
+            ("[a]\nmailbox.while_restarting.stash = 0", "`stash` must be from 1"),
+            ("[a]\nmailbox.timeout = '0s'", "at least 1ms"),
             ("['']", "is not a path"),
             ("['a//b']", "is not a path"),
             ("[a]\n['root/a']", "the path a has two tables"),

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::{BackoffOverride, Override, Overrides};
+use super::{BackoffOverride, MailboxOverride, Override, Overrides};
 use crate::clock::format_duration;
+use crate::mailbox::{Mailbox, Overflow, WhileRestarting};
 use crate::path::Path;
 use crate::policy::{
     AutoShutdown, Backoff, ChildKind, ChildPolicy, Intensity, Restart, Shutdown, Strategy,
@@ -61,14 +62,28 @@ impl<'a> PolicyValues<'a> {
         self.values
     }
 
-    fn add(mut self, key: &str, value: impl ToString, is_default: bool, sets: Sets) -> Self {
+    fn add(self, key: &str, value: impl ToString, is_default: bool, sets: Sets) -> Self {
+        let setting = self.setting(self.path, sets);
+        self.push(key, value, is_default, setting)
+    }
+
+    /// Returns the path or pattern whose overrides set a value of the child at `path`.
+    fn setting(&self, path: Option<&'a Path>, sets: Sets) -> Option<&'a Path> {
         let Overrides { policies, backoffs, .. } = self.overrides;
-        let paths = self.path.map(|path| self.overrides.matching_keys(path)).unwrap_or_default();
         // The most specific path comes last, and wins.
-        let setting = paths.into_iter().rfind(|path| {
+        self.overrides.matching_keys(path?).into_iter().rfind(|path| {
             let policy = policies.get(*path).copied().unwrap_or_default();
             sets(&policy, &backoffs.get(*path).copied().unwrap_or_default())
-        });
+        })
+    }
+
+    fn push(
+        mut self,
+        key: &str,
+        value: impl ToString,
+        is_default: bool,
+        setting: Option<&Path>,
+    ) -> Self {
         let source = match setting {
             Some(path) => PolicySource::Override(path.clone()),
             None if is_default => PolicySource::Default,
@@ -79,7 +94,8 @@ impl<'a> PolicyValues<'a> {
         self
     }
 
-    pub(crate) fn policy(self, policy: ChildPolicy, declared: ChildPolicy) -> Self {
+    /// Adds the values of a policy, without its back-off.
+    pub(crate) fn policy(self, policy: ChildPolicy, declared: ChildPolicy, is_task: bool) -> Self {
         let default = match policy.kind {
             ChildKind::Worker => ChildPolicy::worker(),
             ChildKind::Supervisor => ChildPolicy::supervisor(),
@@ -95,6 +111,9 @@ impl<'a> PolicyValues<'a> {
             Shutdown::Infinity => "infinity".to_owned(),
         };
         let liveness = policy.liveness.map_or_else(|| "none".to_owned(), duration);
+        let liveness_setting = self
+            .setting(self.path, |table, _| table.liveness.is_some())
+            .filter(|setting| !is_task || Some(*setting) == self.path);
 
         self.add("restart", restart, declared.restart == default.restart, |table, _| {
             table.restart.is_some()
@@ -105,11 +124,16 @@ impl<'a> PolicyValues<'a> {
         .add("significant", policy.significant, !declared.significant, |table, _| {
             table.significant.is_some()
         })
-        .add("liveness", liveness, declared.liveness.is_none(), |table, _| table.liveness.is_some())
-        .backoff(policy.backoff, declared.backoff)
+        .push("liveness", liveness, declared.liveness.is_none(), liveness_setting)
     }
 
-    pub(crate) fn backoff(self, backoff: Backoff, declared: Backoff) -> Self {
+    /// Adds a back-off. With a `supervisor`, the values that the child's overrides omit are those of that path.
+    pub(crate) fn backoff(
+        mut self,
+        backoff: Backoff,
+        declared: Backoff,
+        supervisor: Option<&'a Path>,
+    ) -> Self {
         let is_default = declared.is_none();
         let initial: Sets = |table, values| table.backoff.is_some() || values.initial.is_some();
         if backoff.is_none() {
@@ -120,15 +144,82 @@ impl<'a> PolicyValues<'a> {
         let jitter: Sets = |table, values| table.backoff.is_some() || values.jitter.is_some();
         let reset_after: Sets =
             |table, values| table.backoff.is_some() || values.reset_after.is_some();
-        self.add("backoff.initial", duration(backoff.initial), is_default, initial)
-            .add("backoff.max", duration(backoff.max), is_default, max)
-            .add("backoff.jitter", backoff.jitter, is_default, jitter)
-            .add("backoff.reset_after", duration(backoff.reset_after), is_default, reset_after)
+        let own = self.path.map(|path| self.overrides.backoff_values(path)).unwrap_or_default();
+        for (key, value, sets) in [
+            ("backoff.initial", duration(backoff.initial), initial),
+            ("backoff.max", duration(backoff.max), max),
+            ("backoff.jitter", backoff.jitter.to_string(), jitter),
+            ("backoff.reset_after", duration(backoff.reset_after), reset_after),
+        ] {
+            let is_own = supervisor.is_none() || sets(&Override::default(), &own);
+            let setting = self.setting(if is_own { self.path } else { supervisor }, sets);
+            self = self.push(key, value, is_default, setting);
+        }
+        self
     }
 
-    pub(crate) fn intensity(self, intensity: Intensity, declared: Option<Intensity>) -> Self {
-        let is_default = declared.is_none();
-        self.restarts(intensity.restarts, is_default).period(intensity.period, is_default)
+    /// Adds the intensity of a worker. Without one in the code, an omitted period is that of the supervisor.
+    pub(crate) fn intensity(
+        self,
+        intensity: Intensity,
+        declared: Option<Intensity>,
+        supervisor: &'a Path,
+    ) -> Self {
+        let sets: Sets = |table, _| table.period.is_some();
+        let inherited = self.setting(declared.is_none().then_some(supervisor), sets);
+        let setting = self.setting(self.path, sets).or(inherited);
+        let is_default =
+            declared.is_none() && intensity.period == SupervisorFlags::default().period;
+
+        let values = self.restarts(intensity.restarts, declared.is_none());
+        values.push("period", duration(intensity.period), is_default, setting)
+    }
+
+    /// Adds the mailbox that a worker gets at a start.
+    pub(crate) fn mailbox(self, declared: Mailbox) -> Self {
+        let Self { overrides, path, .. } = self;
+        let setting = |sets: fn(&MailboxOverride) -> bool| {
+            let mut paths = overrides.matching_keys(path?).into_iter();
+            paths.rfind(|path| overrides.mailboxes.get(*path).is_some_and(sets))
+        };
+
+        let default = Mailbox::default();
+        let mailbox = path.map_or(declared, |path| overrides.mailbox(path, declared));
+        let overflow = match mailbox.overflow {
+            Overflow::Refuse => "refuse",
+            Overflow::Wait => "wait",
+            Overflow::DropOldest => "drop_oldest",
+        };
+        let (absence_key, absence) = match mailbox.absence {
+            WhileRestarting::FailFast => ("mailbox.while_restarting", "fail_fast".to_owned()),
+            WhileRestarting::Wait(bound) => ("mailbox.while_restarting.wait", duration(bound)),
+            WhileRestarting::Stash(max) => ("mailbox.while_restarting.stash", max.to_string()),
+        };
+
+        self.push(
+            "mailbox.capacity",
+            mailbox.capacity,
+            declared.capacity == default.capacity,
+            setting(|values| values.capacity.is_some()),
+        )
+        .push(
+            "mailbox.overflow",
+            overflow,
+            declared.overflow == default.overflow,
+            setting(|values| values.overflow.is_some()),
+        )
+        .push(
+            absence_key,
+            absence,
+            declared.absence == default.absence,
+            setting(|values| values.while_restarting.is_some()),
+        )
+        .push(
+            "mailbox.timeout",
+            duration(mailbox.call_timeout),
+            declared.call_timeout == default.call_timeout,
+            setting(|values| values.timeout.is_some()),
+        )
     }
 
     fn restarts(self, restarts: u32, is_default: bool) -> Self {

@@ -224,3 +224,34 @@ async fn cancelled_call_leaves_queue_without_search_by_later_calls() {
     assert_eq!(last.await, Ok(3));
     stage.root.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn occasional_panics_do_not_delay_pool() {
+    let stage = start(|pool| pool).await;
+    let begin = TokioClock.now();
+    for number in 0..40 {
+        stage.pool.call(Job::Panic { times: u32::MAX }).await.unwrap_err();
+        assert_eq!(stage.pool.call(Job::Echo(number)).await, Ok(number));
+    }
+    assert_eq!(TokioClock.now(), begin);
+}
+
+#[tokio::test(start_paused = true)]
+async fn success_ends_backoff_of_other_workers() {
+    let stage = start(|pool| pool).await;
+    let slow = stage.call(Job::Wait);
+    let begin = TokioClock.now();
+    for _ in 0..15 {
+        stage.pool.call(Job::Panic { times: u32::MAX }).await.unwrap_err();
+    }
+    assert!(TokioClock.now() - begin > Duration::from_secs(10), "the worker did not back off");
+
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    stage.gate.add_permits(1);
+    assert_eq!(slow.await, Ok(0));
+
+    let recovered = TokioClock.now();
+    let _occupies_one_worker = stage.call(Job::Wait);
+    assert_eq!(stage.pool.call(Job::Echo(1)).await, Ok(1));
+    assert_eq!(TokioClock.now(), recovered);
+}

@@ -11,7 +11,8 @@ use crate::path::{ChildId, Path, PathInternals as _};
 use crate::policy::{ChildPolicy, Intensity, Restart, SupervisorFlags};
 
 use super::child::{Child, OwnStop, StartCause, State};
-use super::settings::SupervisorSettings;
+use super::settings::{ChildWork, SupervisorSettings};
+use super::timer::ChildDeadline;
 use super::{
     AdminReply, AdminRequestId, ChildCounts, ChildFate, ChildKey, ChildState, HELD_MAX,
     LifecycleChange, Phase, Request, Spec, SupervisorMachine, Target,
@@ -192,7 +193,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Returns the policy of a new child with its overrides, if it is valid.
     fn check_policy(&self, spec: &Spec<P>) -> Result<ChildPolicy, AdminError> {
         let settings = &self.settings;
-        let policy = settings.policy_with(&settings.overrides, spec.id.as_ref(), spec.policy);
+        let policy = settings.policy_with(
+            &settings.overrides,
+            spec.id.as_ref(),
+            spec.policy,
+            &self.work_of(spec),
+        );
         policy.check(self.flags.auto_shutdown)?;
 
         let declared = (settings.intensity_of)(&spec.payload);
@@ -202,6 +208,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             intensity.check()?;
         }
         Ok(policy)
+    }
+
+    /// Returns the kind of work of a new child. A numbered child has no overrides, so its kind does not matter.
+    fn work_of(&self, spec: &Spec<P>) -> ChildWork {
+        if spec.id.is_some() { (self.settings.work_of)(&spec.payload) } else { ChildWork::Other }
     }
 
     /// Checks a spec and puts it at the end of the list, down.
@@ -250,7 +261,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.ids.insert(id, key);
         }
 
+        let work = self.work_of(&spec);
+        let inherited =
+            self.settings.inherited_backoff(&self.settings.overrides, spec.id.as_ref(), declared);
         let mut child = Child::new(id, number, spec);
+        child.work = work;
+        child.inherited_backoff = inherited.map(Box::new);
         child.set_policy(declared, policy);
         self.children.insert(key, child);
         Ok(key)
@@ -274,7 +290,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let mut seen = std::collections::BTreeSet::new();
         for spec in &specs {
             let id = spec.id.clone().ok_or(AdminError::MissingId)?;
-            settings.policy_with(overrides, Some(&id), spec.policy).check(flags.auto_shutdown)?;
+            settings
+                .policy_with(overrides, Some(&id), spec.policy, &self.work_of(spec))
+                .check(flags.auto_shutdown)?;
             if !seen.insert(id.clone()) {
                 return Err(AdminError::DuplicateId(id));
             }
@@ -297,7 +315,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             let listed = spec.id.as_ref().and_then(|id| self.key_of(id));
             let key = match listed {
                 Some(key) => {
+                    let work = self.work_of(&spec);
                     if let Some(child) = self.children.get_mut(&key) {
+                        child.work = work;
                         child.payload = Some(spec.payload);
                     }
                     self.set_policy(now, key, spec.policy);
@@ -431,7 +451,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             .map_err(|error| refused(self.settings.path.clone(), error.into()))?;
 
         for child in self.children.values() {
-            let policy = self.settings.policy_with(overrides, self.own_id(child), child.declared());
+            let policy = self.settings.policy_with(
+                overrides,
+                self.own_id(child),
+                child.declared(),
+                &child.work,
+            );
             let refused = |reason| refused(self.settings.path.join(&child.id), reason);
             policy.check(flags.auto_shutdown).map_err(|error| refused(error.into()))?;
             if let Some(intensity) = self.intensity_with(overrides, child) {
@@ -465,9 +490,13 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Gives a listed child a policy from the code, with its overrides.
     fn set_policy(&mut self, now: Instant, key: ChildKey, declared: ChildPolicy) {
-        let id = self.children.get(&key).and_then(|child| self.own_id(child));
-        let policy = self.settings.policy_with(&self.settings.overrides, id, declared);
+        let Some(child) = self.children.get(&key) else { return };
+        let id = self.own_id(child);
+        let policy = self.settings.policy_with(&self.settings.overrides, id, declared, &child.work);
+        let inherited = self.settings.inherited_backoff(&self.settings.overrides, id, declared);
+
         let Some(child) = self.children.get_mut(&key) else { return };
+        child.inherited_backoff = inherited.map(Box::new);
         let has_other_bound = child.policy.liveness != policy.liveness;
         child.set_policy(declared, policy);
 
@@ -476,6 +505,25 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if has_other_bound && child.is_up() && !is_killed {
             self.timers.clear(key, child);
             self.schedule_probe(now, key);
+        }
+    }
+
+    /// Forgets the failures of all children, and starts those that wait for the supervisor's back-off.
+    ///
+    /// A child with a back-off of its own still waits, and restarts still count for a child's own intensity.
+    pub(crate) fn end_backoffs(&mut self, now: Instant) {
+        let mut windows = std::mem::take(&mut self.child_restart_windows);
+        windows.retain(|key, _| {
+            self.children.get(key).is_some_and(|child| self.intensity_of(child).is_some())
+        });
+        self.child_restart_windows = windows;
+
+        for (key, child) in &mut self.children {
+            child.failures = None;
+            let is_delayed = matches!(child.timer, Some((_, ChildDeadline::Retry)));
+            if is_delayed && child.policy.backoff.is_none() {
+                self.timers.set(*key, child, now, ChildDeadline::Retry);
+            }
         }
     }
 
@@ -515,21 +563,34 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let SupervisorSettings { path, overrides, flags, child_backoff, .. } = &self.settings;
         let child_path = self.own_id(child).map(|id| path.join(id));
 
-        let mut own = PolicyValues::new(overrides, child_path.as_ref())
-            .policy(child.policy, child.declared());
-        let mut inherited = PolicyValues::new(overrides, Some(path));
-        if let Some(intensity) = self.intensity_of(child) {
-            own = own.intensity(intensity, self.declared_intensity(child));
+        let declared = child.declared();
+        let supervisor_backoff = child_backoff.unwrap_or_default();
+        let has_own_backoff = !child.policy.backoff.is_none();
+        let changes_inherited = child.inherited_backoff.is_some();
+
+        let mut own = PolicyValues::new(overrides, child_path.as_ref());
+        own = own.policy(child.policy, declared, child.work == ChildWork::Task);
+        own = if has_own_backoff && changes_inherited {
+            own.backoff(child.policy.backoff, supervisor_backoff, Some(path))
         } else {
-            inherited = inherited.flags(self.flags, *flags);
-            if child.policy.backoff.is_none()
-                && let Some(backoff) = self.child_backoff
-                && let Some(declared) = *child_backoff
-            {
-                inherited = inherited.backoff(backoff, declared);
-            }
+            own.backoff(child.policy.backoff, declared.backoff, None)
+        };
+        if let ChildWork::Messages(mailbox) = &child.work {
+            own = own.mailbox(**mailbox);
+        }
+        if let Some(intensity) = self.intensity_of(child) {
+            let own = own.intensity(intensity, self.declared_intensity(child), path);
+            return Some([own.into_vec(), Vec::new()]);
         }
 
-        Some([own.into_vec(), inherited.with_prefix("supervisor.")])
+        let flags = PolicyValues::new(overrides, Some(path)).flags(self.flags, *flags);
+        let mut inherited = flags.with_prefix("supervisor.");
+        if !has_own_backoff && self.child_backoff.is_some() {
+            let backoff =
+                PolicyValues::new(overrides, child_path.as_ref().filter(|_| changes_inherited))
+                    .backoff(child.backoff(self.child_backoff), supervisor_backoff, Some(path));
+            inherited.extend(backoff.with_prefix("supervisor."));
+        }
+        Some([own.into_vec(), inherited])
     }
 }

@@ -6,6 +6,7 @@ use crate::exit::{ExitReason, SharedReason};
 use crate::path::ChildId;
 use crate::policy::{Backoff, ChildPolicy, Restart, Shutdown};
 
+use super::settings::ChildWork;
 use super::timer::{ChildDeadline, Timers};
 use super::{AdminRequestId, ChildInfo, ChildKey, ChildState, FailureRow, Spec};
 
@@ -78,6 +79,9 @@ pub(super) struct Child<P> {
     pub(super) policy: ChildPolicy,
     /// Policy from the code, if overrides have changed it.
     declared: Option<Box<ChildPolicy>>,
+    /// Back-off of the supervisor, if overrides of the child have changed it.
+    pub(super) inherited_backoff: Option<Box<Backoff>>,
+    pub(super) work: ChildWork,
     pub(super) payload: Option<P>,
     pub(super) state: State,
     pub(super) incarnation: u64,
@@ -122,6 +126,8 @@ impl<P> Child<P> {
             waiters: Vec::new(),
             restart_requested: false,
             declared: None,
+            inherited_backoff: None,
+            work: ChildWork::Other,
             start_began: None,
             extended: None,
             is_given_up: false,
@@ -189,7 +195,8 @@ impl<P> Child<P> {
     /// Returns the child's own back-off, or else the supervisor's for children without one.
     pub(super) fn backoff(&self, default: Option<Backoff>) -> Backoff {
         let own = self.policy.backoff;
-        if own.is_none() { default.unwrap_or(own) } else { own }
+        let inherited = self.inherited_backoff.as_deref().copied().or(default);
+        if own.is_none() { inherited.unwrap_or(own) } else { own }
     }
 
     /// Resets the consecutive failures if the child has been up for long enough.

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::overrides::Overrides;
+use crate::mailbox::Mailbox;
+use crate::overrides::{BackoffOverride, Overrides};
 use crate::path::{ChildId, Path};
 use crate::policy::{Backoff, ChildKind, ChildPolicy, Intensity, SupervisorFlags};
 
@@ -20,6 +21,18 @@ pub(crate) struct SupervisorSettings<P> {
     pub(crate) give_up: GiveUpAction,
     /// Returns `true` if a failed first start of a child is retried.
     pub(crate) retries_first_start: fn(&P) -> bool,
+    pub(crate) work_of: fn(&P) -> ChildWork,
+}
+
+/// Kind of work of a child, which decides the overrides that apply to the child.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ChildWork {
+    /// An actor handles the messages of a mailbox, which has these values in the code.
+    Messages(Box<Mailbox>),
+    /// A task runs one function, which may wait forever.
+    Task,
+    /// The child is a supervisor or a worker of a pool.
+    Other,
 }
 
 /// Action of a supervisor for a child that has exceeded its own intensity.
@@ -44,6 +57,7 @@ impl<P> SupervisorSettings<P> {
             intensity_of: |_| None,
             give_up: GiveUpAction::Release,
             retries_first_start: |_| false,
+            work_of: |_| ChildWork::Other,
         }
     }
 
@@ -52,8 +66,12 @@ impl<P> SupervisorSettings<P> {
     }
 
     pub(super) fn child_backoff_in_effect(&self) -> Option<Backoff> {
+        self.child_backoff_with(&self.overrides)
+    }
+
+    fn child_backoff_with(&self, overrides: &Overrides) -> Option<Backoff> {
         let policy = ChildPolicy { backoff: self.child_backoff?, ..ChildPolicy::supervisor() };
-        let backoff = self.overrides.apply(&self.path, policy).backoff;
+        let backoff = overrides.apply(&self.path, policy).backoff;
         if backoff.is_none() { None } else { Some(backoff) }
     }
 
@@ -69,7 +87,7 @@ impl<P> SupervisorSettings<P> {
         if overrides.is_empty() || policy.kind == ChildKind::Supervisor {
             return declared;
         }
-        overrides.worker_intensity(&self.path.join(id), declared)
+        overrides.worker_intensity(&self.path.join(id), declared, self.flags_with(overrides).period)
     }
 
     /// Returns the policy of a child. A child that the supervisor numbers has no overrides.
@@ -78,10 +96,46 @@ impl<P> SupervisorSettings<P> {
         overrides: &Overrides,
         id: Option<&ChildId>,
         declared: ChildPolicy,
+        work: &ChildWork,
     ) -> ChildPolicy {
-        match id {
-            Some(id) if !overrides.is_empty() => overrides.apply(&self.path.join(id), declared),
-            _ => declared,
+        let Some(path) = self.overridden_path(overrides, id) else { return declared };
+        let mut policy = overrides.apply(&path, declared);
+        if *work == ChildWork::Task {
+            policy.liveness = overrides.task_liveness(&path, declared.liveness);
         }
+
+        // Only an `initial` gives the child a back-off of its own, which delays even the first restart.
+        if !policy.backoff.is_none()
+            && let Some(backoff) = self.inherited_backoff(overrides, id, declared)
+        {
+            policy.backoff = backoff;
+        }
+        policy
+    }
+
+    /// Returns the supervisor's back-off with the single values that the overrides of a child set.
+    ///
+    /// Returns `None` if the child has a whole back-off of its own. Also if the values leave no delay, because nothing
+    /// else limits the restarts of the child.
+    pub(super) fn inherited_backoff(
+        &self,
+        overrides: &Overrides,
+        id: Option<&ChildId>,
+        declared: ChildPolicy,
+    ) -> Option<Backoff> {
+        let path = self.overridden_path(overrides, id)?;
+        let values = overrides.backoff_values(&path);
+        if values == BackoffOverride::default() {
+            return None;
+        }
+
+        let whole = overrides.get(&path).backoff.unwrap_or(declared.backoff);
+        let inherited = values.inherit(self.child_backoff_with(overrides)?);
+        (whole.is_none() && !inherited.is_none()).then_some(inherited)
+    }
+
+    /// Returns the path of a child that may have overrides.
+    fn overridden_path(&self, overrides: &Overrides, id: Option<&ChildId>) -> Option<Path> {
+        id.filter(|_| !overrides.is_empty()).map(|id| self.path.join(id))
     }
 }

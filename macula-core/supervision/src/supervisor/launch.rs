@@ -196,6 +196,7 @@ impl SupervisorLaunch {
                 launcher.retries_first_start()
                     && launcher.record().status().presence != Availability::Up
             },
+            work_of: self.supervisor.work_of,
         };
         let specs = self.record.children.in_order().iter().map(ChildSpec::for_machine).collect();
         let machine = self.supervisor.machine(settings, specs, tree.split_entropy());

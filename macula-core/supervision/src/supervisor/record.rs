@@ -72,6 +72,12 @@ impl SupervisorRecord {
         let Some(machine) = self.machine() else { return };
         let is_own_stop = machine.lock().on_stopping(TokioClock.now(), id, incarnation);
         if is_own_stop {
+self.wake();}}
+
+    /// Forgets the failures of all children, and starts those that wait for the supervisor's back-off.
+    pub(crate) fn end_backoffs(&self) {
+        if let Some(machine) = self.machine() {
+            machine.lock().end_backoffs(TokioClock.now());
             self.wake();
         }
     }

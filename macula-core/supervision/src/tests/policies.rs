@@ -14,7 +14,7 @@ use super::{Counter, Msg, counter, start};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-fn overrides(table: &str) -> Overrides {
+pub(super) fn overrides(table: &str) -> Overrides {
     toml::from_str(table).unwrap()
 }
 
@@ -129,7 +129,7 @@ async fn pattern_changes_intensity_of_worker_and_adds_none() {
 }
 
 /// Returns the lines `key = value (source)` of a path.
-fn policy(root: &RunningTree, path: &str) -> Vec<String> {
+pub(super) fn policy(root: &RunningTree, path: &str) -> Vec<String> {
     let values = root.observer().policy(&Path::parse(path).unwrap()).unwrap();
     let source = |source| match source {
         PolicySource::Override(path) => path.to_string(),
@@ -156,6 +156,10 @@ async fn new_overrides_apply_to_running_children_and_can_be_removed() {
         "significant = false (Default)",
         "liveness = none (Default)",
         "backoff = none (Default)",
+        "mailbox.capacity = 4096 (Default)",
+        "mailbox.overflow = refuse (Default)",
+        "mailbox.while_restarting = fail_fast (Default)",
+        "mailbox.timeout = 5s (Default)",
         "supervisor.strategy = one_for_one (Default)",
         "supervisor.intensity = 7 (jobs)",
         "supervisor.period = 5s (Default)",

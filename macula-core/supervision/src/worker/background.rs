@@ -8,7 +8,7 @@ use ractor::ActorRef;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::task::{TaskMode, task_launcher};
+use super::task::{JobLiveness, TaskMode, task_launcher};
 use super::{RunTask, Start, TaskWorker, Worker};
 use crate::exit::ExitReason;
 use crate::path::{ChildId, InvalidId};
@@ -62,6 +62,11 @@ pub async fn stopped(stop: &mut watch::Receiver<bool>) {
         // After any other end of the actor, its task is dropped.
         std::future::pending::<()>().await;
     }
+}
+
+/// Runs the whole function of a [task](Worker::task) that serves as long as the node, so that no `liveness` limits it.
+pub async fn endless<T>(function: impl Future<Output = T>) -> T {
+    JobLiveness::current().idle(Box::pin(function)).await
 }
 
 /// Task of one incarnation, which is aborted when this value is dropped.

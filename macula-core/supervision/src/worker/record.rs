@@ -233,7 +233,7 @@ impl<M> WorkerRecord<M> {
     pub(super) fn prepare(&self, path: &Path, tree: &Arc<SharedTreeContext>, incarnation: u64) {
         self.position.set(path, tree);
         self.activity().reset();
-        let mailbox = self.options.mailbox;
+        let mailbox = tree.overrides.read().mailbox(path, self.options.mailbox);
 
         let mut state = self.state.lock();
         state.mailbox = mailbox.capacity(mailbox.capacity.max(1));
@@ -710,6 +710,10 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
             self.state.lock().end_references();
         }
     }
+
+    fn mailbox(&self) -> Option<Mailbox> {
+ Some(self.options.mailbox)
+}
 
     fn liveness_count(&self) -> u64 {
         self.activity().liveness()

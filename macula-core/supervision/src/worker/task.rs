@@ -1,5 +1,6 @@
 //! Workers that run an async function.
 
+use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Arc;
 
@@ -7,11 +8,15 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
+use crate::blocking::current_actor;
 use crate::child::{Launcher, StartContext};
+use crate::guard::ExitGuard;
 use crate::path::{ChildId, InvalidId};
 use crate::policy::{Restart, Shutdown};
+use crate::proto::ChildWork;
 
 use super::background::BackgroundTask;
+use super::record::WorkerRecord;
 use super::{Start, Worker, WorkerLaunch, launcher};
 
 type TaskFuture = BoxFuture<'static, Result<(), ActorProcessingErr>>;
@@ -43,7 +48,7 @@ impl Worker<TaskWorker> {
     /// After an error or a panic, the function is called again, as the supervisor restarts any
     /// failed worker. `Ok(())` ends the worker, unless it is [permanent](Restart::Permanent). A stop
     /// drops the future at its next await. A [liveness](Self::liveness) bound limits the run time of
-    /// the function.
+    /// the function. In a configuration, only the task's own path sets that bound, and no pattern does.
     ///
     /// ```
     /// use std::sync::atomic::{AtomicU32, Ordering};
@@ -113,6 +118,42 @@ impl TaskWorker {
     fn in_handler(task: TaskFuture) -> Self {
         Self(TaskMode::Handler(Mutex::new(Some(task))))
     }
+}
+
+/// Liveness count of a task that runs one job after the other, so that its bound limits each job.
+///
+/// The whole function is one handler, so the count is odd when the function begins.
+pub(crate) struct JobLiveness(Option<Arc<WorkerRecord<RunTask>>>);
+
+impl JobLiveness {
+    /// Returns the count of the task whose function calls this.
+    pub(crate) fn current() -> Self {
+        let record = current_actor().and_then(ExitGuard::of).map(|guard| guard.end.child());
+        Self(record.and_then(|record| (record as Arc<dyn Any + Send + Sync>).downcast().ok()))
+    }
+
+    /// Waits for the next job. The task counts as idle meanwhile. Only the end of the task may cancel the wait.
+    pub(crate) async fn idle<T>(&self, next: impl Future<Output = T>) -> T {
+        self.tick();
+        let job = next.await;
+        self.tick();
+        job
+    }
+
+    fn tick(&self) {
+        if let Some(record) = &self.0 {
+            record.activity().tick();
+        }
+    }
+}
+
+/// Returns the kind of work of a child that belongs to no pool.
+pub(crate) fn work_of(launcher: &Launcher) -> ChildWork {
+    let record = launcher.record();
+    if (&*record as &dyn Any).is::<WorkerRecord<RunTask>>() {
+        return ChildWork::Task;
+    }
+    record.mailbox().map_or(ChildWork::Other, |mailbox| ChildWork::Messages(Box::new(mailbox)))
 }
 
 /// Has no type parameter and is not inlined, so that programs do not compile the actor again for their tasks.

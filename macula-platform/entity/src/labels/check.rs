@@ -14,6 +14,7 @@ use futures_util::{StreamExt as _, stream};
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
+use macula_core::supervision::background::endless;
 use macula_core::supervision::{ChildSpec, Shutdown, Worker};
 use macula_core::wire;
 use macula_platform_store::kv::command::Revision;
@@ -116,7 +117,8 @@ impl LabelChecker {
         if self.hosted.behavior.label_names().is_empty() {
             return None;
         }
-        let worker = Worker::task(format!("labels:{}", self.kind), move || self.clone().run());
+        let worker =
+            Worker::task(format!("labels:{}", self.kind), move || endless(self.clone().run()));
         Some(worker.ok()?.shutdown(Shutdown::Brutal).into())
     }
 

@@ -315,7 +315,7 @@ impl SharedTreeContext {
 
 /// Prints a failure to standard error if the program has no log that could show it.
 #[expect(clippy::print_stderr, reason = "tests capture the output of this macro")]
-fn print_without_log(failure: std::fmt::Arguments<'_>) {
+pub fn print_without_log(failure: std::fmt::Arguments<'_>) {
     if !tracing::dispatcher::has_been_set() {
         // The macro panics if standard error is closed.
         drop(std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| eprintln!("{failure}"))));

@@ -1,5 +1,7 @@
 //! Results of futures and items of sequences, as messages of an actor.
 
+pub(crate) mod plain;
+
 use std::any::Any;
 use std::sync::Arc;
 
@@ -131,19 +133,14 @@ fn pipe<M: Send + 'static>(actor: &ActorRef<M>, message: BoxFuture<'static, M>) 
 
 fn forward<M: Send + 'static>(
     actor: &ActorRef<M>,
-    mut messages: BoxStream<'static, M>,
+    messages: BoxStream<'static, M>,
 ) -> AbortHandle {
     let guard = ExitGuard::of(actor.get_id().pid());
     let work = match guard.as_deref().and_then(record_of) {
         Some(record) => forward_to_worker(record, messages).boxed(),
         None => {
             let actor = actor.clone();
-            async move {
-                while let Some(m) = messages.next().await {
-                    actor.cast(m).ok();
-                }
-            }
-            .boxed()
+            async move { plain::forward(&actor, messages).await }.boxed()
         }
     };
     spawn_for(actor.get_cell(), guard, work)

@@ -255,7 +255,8 @@ pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
 pub use {
     blocking::{BlockingDetector, named_job},
     child::ChildSpecInternals,
-    context::TreeEnvironment,
+    context::{TreeEnvironment, print_without_log},
+    forward::plain::ForwardReceipt,
     handlers::{HandlerPermit, HandlerTasks},
     load::LoadSeries,
     supervisor::{ObserverInternals, RunningTreeInternals, SupervisorInternals},

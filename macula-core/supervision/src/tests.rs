@@ -15,6 +15,7 @@ mod overrides;
 mod pauses;
 mod policies;
 mod stop_limits;
+mod receipts;
 mod supervisors;
 mod workers;
 

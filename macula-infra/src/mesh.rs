@@ -59,13 +59,14 @@ pub struct Mesh {
     pub(crate) pubsub: PubSub,
 }
 
-/// Guard that breaks the reference cycles between the parts of a node. Drop it when the node has
-/// ended, for whatever reason.
+/// Guard that breaks the reference cycles between the parts of a node, and warns of its pending messages. Drop it when
+/// the node has ended, for whatever reason.
 #[derive(Debug)]
 pub struct ShutdownGuard(Mesh);
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
+        self.0.pubsub.warn_of_pending();
         self.0.calling.served.clear();
         self.0.relay.disconnect();
     }

@@ -10,6 +10,7 @@ use futures_util::future::{Either, FutureExt as _};
 use macula_core::identity::NodeId;
 use macula_core::metrics::gauge_value;
 use macula_core::network::NameStore;
+use macula_core::supervision::print_without_log;
 use macula_core::topic::{InvalidTopic, Pattern, Topic};
 use macula_infra_calls::remote::{Context, TRACEPARENT};
 use macula_infra_calls::trace;
@@ -467,6 +468,9 @@ pub trait PubSubInternals {
     /// Ends all subscriptions, because the node has ended.
     fn end(&self);
 
+    /// Warns of the deliveries that are pending when the node has ended. Only the first call has an effect.
+    fn warn_of_pending(&self);
+
     /// Removes a node that is gone from the mesh, with its subscriptions.
     fn gone(&self, node: NodeId);
 
@@ -513,7 +517,7 @@ impl PubSubInternals for PubSub {
             && tokio::time::timeout(LEAVE_TIMEOUT, handed_over).await.is_err()
         {
             let pending = self.delivery_report_of_all().pending();
-            tracing::info!(pending, "node stops before its subscribers are done with all messages");
+            tracing::warn!(pending, "node stops before its subscribers are done with all messages");
         }
     }
 
@@ -523,6 +527,20 @@ impl PubSubInternals for PubSub {
 
     fn end(&self) {
         self.0.subscribers.lock().values().for_each(|subscriber| subscriber.close());
+        self.warn_of_pending();
+    }
+
+    fn warn_of_pending(&self) {
+        const WARNING: &str = "node ended with unsent or unacknowledged messages, which may be lost: \
+            await `Node::drain` and `Node::shutdown` before the program ends";
+
+        self.0.final_warning.call_once(|| {
+            let pending = self.delivery_report_of_all().pending();
+            if pending > 0 {
+                tracing::warn!(pending, "{WARNING}");
+                print_without_log(format_args!("WARN {WARNING} pending={pending}"));
+            }
+        });
     }
 
     fn gone(&self, node: NodeId) {

@@ -439,6 +439,7 @@ impl TopicPublishers {
     pub(super) fn restart<T>(&self, begin: impl FnOnce() -> T) -> (T, Vec<Topic>) {
         let _opening = self.opening.lock();
         let mut lost = Vec::new();
+        let mut pending = 0_u64;
         for topic in self.oldest(usize::MAX, |_, _| true) {
             let Some((topic, publisher)) = self.by_name.remove(&topic) else { continue };
             self.by_id.remove(&publisher.id);
@@ -451,9 +452,17 @@ impl TopicPublishers {
 
             if report.pending() > 0 {
                 lost.push(topic.clone());
+                pending += report.pending();
             }
             report.ended(DeliveryOutcome::Dropped(DropReason::Restarted), report.pending());
             self.remember(topic, &report);
+        }
+
+        if pending > 0 {
+            tracing::warn!(
+                pending,
+                "pub/sub restarted with unsent or unacknowledged messages, which may be lost"
+            );
         }
 
         // All topics are closed, so no publisher adds messages for them.

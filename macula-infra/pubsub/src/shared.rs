@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Once};
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
@@ -98,6 +98,8 @@ pub(super) struct Shared {
     pub(super) dead_letters: Mutex<VecDeque<DeadLetter>>,
     /// Set once a node that stops has nothing more to hand over.
     pub(super) has_handed_over: AtomicBool,
+    /// Warning about the messages that are pending at the end of the node.
+    pub(super) final_warning: Once,
     /// Payload sizes. The histogram is created once, and not for each message.
     pub(super) payloads: ::metrics::Histogram,
 }
@@ -155,6 +157,7 @@ impl Shared {
             receipts: ReceiptQueue::default(),
             dead_letters: Mutex::default(),
             has_handed_over: AtomicBool::new(false),
+            final_warning: Once::new(),
             payloads: ::metrics::histogram!(metrics::PAYLOAD),
         }
     }

@@ -248,6 +248,13 @@ impl SubscriberState {
         buffer.events.iter().chain(&queue.events).map(EventRun::count).sum()
     }
 
+    /// Returns the number of waiting messages whose publishers expect an acknowledgement.
+    pub(super) fn awaited_len(&self, buffer: &SubscriberReadBuffer) -> usize {
+        let queue = self.queue.lock();
+        let runs = buffer.events.iter().chain(&queue.events);
+        runs.filter(|run| run.ticket.is_some() && !run.is_duplicate).map(EventRun::count).sum()
+    }
+
     /// Takes the next event. The subscriber is done with the previous one.
     pub(super) fn next(&self, buffer: &mut SubscriberReadBuffer) -> Option<TakenEvent> {
         if buffer.events.is_empty() {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
+use macula_core::supervision::ForwardReceipt;
 use macula_core::topic::Pattern;
 use serde::de::DeserializeOwned;
 
@@ -70,11 +72,21 @@ impl Subscription {
 
     /// Returns a stream of what [`next`](Self::next) returns.
     ///
-    /// Polling acknowledges the previous message, so an adapter that reads ahead acknowledges early.
+    /// A message is acknowledged when the stream is polled for the next one, also outside of queue groups. So an adapter
+    /// that reads ahead acknowledges early, and a dropped stream gives back its last message.
     #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Event> {
         let events = stream::unfold(self, |mut subscription| async {
-            Some((subscription.next().await?, subscription))
+            let mut event = subscription.next_unacknowledged().await?;
+            if subscription.is_awaited()
+                && let Event::Message(message) = &mut event
+                && let Some(receipt) = ForwardReceipt::issue()
+            {
+                let payload = std::mem::take(&mut message.payload);
+                message.payload =
+                    Bytes::from_owner(ForwardedPayload { payload, _receipt: receipt });
+            }
+            Some((event, subscription))
         });
         Box::pin(events.fuse())
     }
@@ -216,8 +228,29 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
+        // The messages of a queue group go to another member.
+        if !self.state.is_member {
+            let count = usize::from(self.is_awaited()) + self.state.awaited_len(&self.buffer);
+            if count > 0 {
+                let pattern = self.pattern();
+                tracing::warn!(%pattern, count, "subscription ended with unacknowledged messages, which are dropped");
+            }
+        }
+
         self.settle(Some(DeliveryFailure::Interrupted));
         self.shared.unsubscribe(&self.state);
+    }
+}
+
+/// Payload whose drop tells `forward` that a plain actor is done with the message.
+struct ForwardedPayload {
+    payload: Bytes,
+    _receipt: ForwardReceipt,
+}
+
+impl AsRef<[u8]> for ForwardedPayload {
+    fn as_ref(&self) -> &[u8] {
+        &self.payload
     }
 }
 

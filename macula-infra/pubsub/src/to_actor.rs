@@ -5,22 +5,29 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 
 use futures_util::FutureExt as _;
-use macula_core::supervision::{Handle, SendError};
+use macula_core::backoff::exponential_delay;
+use macula_core::supervision::{Availability, Handle, HandleInternals as _, SendError};
 use tokio_util::sync::CancellationToken;
 
 use super::builder::SubscribeBuilder;
 use super::error::SubscribeError;
 use super::handler::HandlerSubscription;
 use super::message::Event;
-use super::subscription::Subscription;
+use super::proto::state::{RETRY_INITIAL, RETRY_MAX};
+use super::subscription::{ATTEMPTS, Subscription};
 
 impl SubscribeBuilder<'_> {
     /// Subscribes an actor. `message` creates the actor's message for each event.
     ///
-    /// While the mailbox is full or the actor restarts, events wait in the queue of the subscription. A message counts
-    /// as delivered once it is in the mailbox. The subscription lasts until
-    /// [`unsubscribe`](HandlerSubscription::unsubscribe), until the actor is removed from its supervisor, or until an event
-    /// finds the actor stopped.
+    /// While the mailbox is full or the actor restarts, events wait in the queue of the subscription.
+    ///
+    /// The actor gets at-least-once messages one at a time, and the success of its handler acknowledges each. If the
+    /// handler fails or the mailbox drops the message, the queue group gets the message back; without a group, the actor
+    /// gets it again. After five attempts the message is a [dead letter](super::PubSub::dead_letters).
+    ///
+    /// The subscription lasts until [`unsubscribe`](HandlerSubscription::unsubscribe), until the actor is removed from its
+    /// supervisor, or until an event finds the actor stopped. `unsubscribe` does not wait for the actor, which may be its
+    /// caller, and so gives back the current message too.
     ///
     /// # Errors
     ///
@@ -39,17 +46,28 @@ impl SubscribeBuilder<'_> {
     }
 }
 
+/// Outcome of passing an event to an actor.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ActorAttempt {
+    /// The actor has handled the event, or has accepted one that needs no acknowledgement.
+    Done,
+    /// The handler has failed, or the mailbox has dropped the message.
+    Failed,
+    /// The closure that creates the actor's message has panicked.
+    Unconvertible,
+    /// The actor is not running, and is not restarted.
+    Stopped,
+}
+
 /// Sends the events of a subscription to an actor, until one of the two has ended.
 async fn forward<M: Send + 'static>(
     mut subscription: Subscription,
     handle: Handle<M>,
-    message: impl Fn(Event) -> M,
+    message: impl Fn(Event) -> M + Sync,
 ) {
     // No actor reaches this incarnation, so the wait ends when its supervisor has removed the actor.
     let mut removed = pin!(handle.wait_exit(u64::MAX));
     loop {
-        // Each read acknowledges the previous message, which is in the mailbox by then, unless it
-        // was rejected.
         let event = tokio::select! {
             biased;
             _ = &mut removed => None,
@@ -57,34 +75,72 @@ async fn forward<M: Send + 'static>(
         };
         let Some(event) = event else { return };
 
-        // The closure is user code and may panic.
-        match catch_unwind(AssertUnwindSafe(|| message(event))) {
-            Ok(message) => {
-                if !send(&handle, message).await {
-                    // The drop of the subscription gives its messages back.
-                    return;
-                }
-            }
-            Err(_panic) => {
-                tracing::error!("closure that creates an actor's message panicked");
-                subscription.reject();
-            }
+        // The publisher repeats the attempts of a queue group.
+        let is_awaited = subscription.is_awaited();
+        let outcome = if is_awaited && !subscription.state.is_member {
+            attempt_with_retries(&handle, &message, event).await
+        } else {
+            attempt(&handle, &message, event, is_awaited).await
+        };
+
+        match outcome {
+            ActorAttempt::Done => subscription.acknowledge(),
+            ActorAttempt::Failed | ActorAttempt::Unconvertible => subscription.reject(),
+            // The drop of the subscription gives its messages back.
+            ActorAttempt::Stopped => break,
         }
+    }
+
+    if handle.presence() == Availability::Down {
+        let pattern = subscription.pattern();
+        tracing::warn!(%pattern, "subscription ended because its actor is stopped: subscribe again when you restart the actor");
     }
 }
 
-/// Sends a message to an actor, and waits while it is full or restarting. Returns false if it has ended for good.
-async fn send<M: Send + 'static>(handle: &Handle<M>, mut message: M) -> bool {
+async fn attempt_with_retries<M: Send + 'static>(
+    handle: &Handle<M>,
+    convert: &(impl Fn(Event) -> M + Sync),
+    event: Event,
+) -> ActorAttempt {
+    for failures in 1..ATTEMPTS {
+        let outcome = attempt(handle, convert, event.clone(), true).await;
+        if outcome != ActorAttempt::Failed {
+            return outcome;
+        }
+        tokio::time::sleep(exponential_delay(RETRY_INITIAL, RETRY_MAX, failures)).await;
+    }
+    attempt(handle, convert, event, true).await
+}
+
+/// Sends an event to an actor, and waits while the actor is full or restarting. With `is_awaited`, also waits for the handler.
+async fn attempt<M: Send + 'static>(
+    handle: &Handle<M>,
+    convert: &(impl Fn(Event) -> M + Sync),
+    event: Event,
+    is_awaited: bool,
+) -> ActorAttempt {
+    // The closure is user code and may panic.
+    let Ok(mut message) = catch_unwind(AssertUnwindSafe(|| convert(event))) else {
+        tracing::error!("closure that creates an actor's message panicked");
+        return ActorAttempt::Unconvertible;
+    };
+
     loop {
-        message = match handle.send(message).await {
-            Ok(()) => return true,
+        let sent = if is_awaited {
+            handle.deliver(message).await
+        } else {
+            handle.send(message).await.map(|()| true)
+        };
+        message = match sent {
+            Ok(true) => return ActorAttempt::Done,
+            Ok(false) => return ActorAttempt::Failed,
             Err(SendError::Full { message, .. }) => {
                 handle.wait_capacity().await;
                 message
             }
             Err(error) => {
                 if handle.ready().await.is_none() {
-                    return false;
+                    return ActorAttempt::Stopped;
                 }
                 error.into_message()
             }

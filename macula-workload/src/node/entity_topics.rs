@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
+use macula_core::supervision::print_without_log;
 use macula_infra::pubsub::{PubSub, PublishOutcome};
 use macula_platform::entity::EntityPublisher;
 use parking_lot::Mutex;
@@ -53,15 +54,50 @@ impl QueueingPublisher {
         }
         next
     }
+}
 
-    async fn send_waiting(self, topic: String) {
-        while let Some(body) = self.next(&topic) {
-            match tokio::time::timeout(TIMEOUT, self.pubsub.send_bytes(&topic, body)).await {
+/// Task that publishes the waiting messages of a topic. If its runtime ends first, the drop warns of the rest.
+struct TopicBacklog {
+    publisher: QueueingPublisher,
+    topic: String,
+    /// Set once a message has left the queue. From then on the task holds one at each await.
+    is_sending: bool,
+    is_finished: bool,
+}
+
+impl TopicBacklog {
+    const fn new(publisher: QueueingPublisher, topic: String) -> Self {
+        Self { publisher, topic, is_sending: false, is_finished: false }
+    }
+
+    async fn send(&mut self) {
+        let topic = &self.topic;
+        while let Some(body) = self.publisher.next(topic) {
+            self.is_sending = true;
+            match tokio::time::timeout(TIMEOUT, self.publisher.pubsub.send_bytes(topic, body)).await
+            {
                 Ok(Ok(_)) => {}
-                Ok(Err(error)) => warn(&topic, &error),
-                Err(elapsed) => warn(&topic, &elapsed),
+                Ok(Err(error)) => warn(topic, &error),
+                Err(elapsed) => warn(topic, &elapsed),
             }
         }
+        self.is_finished = true;
+    }
+}
+
+impl Drop for TopicBacklog {
+    fn drop(&mut self) {
+        const WARNING: &str = "node ended with unpublished messages of entities";
+
+        if self.is_finished {
+            return;
+        }
+
+        let topic = self.topic.as_str();
+        let queued = self.publisher.state.lock().waiting.get(topic).map_or(0, VecDeque::len);
+        let count = queued + usize::from(self.is_sending);
+        tracing::warn!(topic, count, "{WARNING}");
+        print_without_log(format_args!("WARN {WARNING} topic={topic:?} count={count}"));
     }
 }
 
@@ -84,8 +120,12 @@ impl EntityPublisher for QueueingPublisher {
         }
         state.len += body.len() + MESSAGE_OVERHEAD;
         state.waiting.entry(topic.to_owned()).or_default().push_back(body);
+        // A runtime that ends drops a new task at once, and that drop takes the lock.
+        drop(state);
+
         if is_first {
-            tokio::spawn(self.clone().send_waiting(topic.to_owned()).boxed());
+            let mut backlog = TopicBacklog::new(self.clone(), topic.to_owned());
+            tokio::spawn(async move { backlog.send().await }.boxed());
         }
     }
 }

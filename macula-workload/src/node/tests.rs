@@ -5,6 +5,7 @@ mod deprecated;
 mod services;
 mod stop;
 mod streams;
+mod subscriptions;
 mod warnings;
 
 use std::time::Duration;

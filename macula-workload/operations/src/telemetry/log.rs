@@ -3,7 +3,9 @@
 mod format;
 
 use std::io::{IsTerminal as _, Write as _};
-use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, TrySendError, sync_channel};
 use std::time::Duration;
 
 use tracing::{Level, Subscriber};
@@ -18,6 +20,10 @@ use format::{Format, JsonFields};
 
 /// Maximum number of queued lines. Further ones are dropped.
 const LINES_MAX: usize = 16_384;
+
+/// Maximum number of lines after the drop of the guard that wait until they are written. The limit is for programs that
+/// drop the guard at their start.
+const LATE_LINES_MAX: usize = 1_024;
 
 /// Level of the Raft library's own lines, several for each heartbeat, unless a filter names the library.
 const LIBRARY_DEFAULT: &str = "openraft=off";
@@ -55,11 +61,40 @@ enum LogEntry {
 }
 
 /// Writer of one event: queues the line, or drops it if the queue is full.
-struct LineWriter(SyncSender<LogEntry>);
+#[derive(Debug, Clone)]
+struct LineWriter {
+    lines: SyncSender<LogEntry>,
+    /// Number of further lines that wait until they are written. A guard in an async `main` is dropped before the
+    /// runtime, and the end of the runtime logs the work that is lost.
+    late_lines: Arc<AtomicUsize>,
+}
+
+impl LineWriter {
+    fn new(lines: SyncSender<LogEntry>) -> Self {
+        Self { lines, late_lines: Arc::default() }
+    }
+
+    /// Waits until the queued lines are written. Returns false after [`FLUSH_TIMEOUT`].
+    fn wait_written(&self) -> bool {
+        let lines = self.lines.clone();
+        let (done, is_done) = sync_channel(1);
+        if let Err(TrySendError::Full(end)) = lines.try_send(LogEntry::End(done)) {
+            // A full queue holds up the sender until the log is read. Without a thread, the last lines are lost.
+            drop(std::thread::Builder::new().spawn(move || drop(lines.send(end))));
+        }
+        is_done.recv_timeout(FLUSH_TIMEOUT) != Err(RecvTimeoutError::Timeout)
+    }
+}
 
 impl std::io::Write for LineWriter {
     fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        drop(self.0.try_send(LogEntry::Line(line.to_vec())));
+        drop(self.lines.try_send(LogEntry::Line(line.to_vec())));
+
+        if let Some(left) = self.late_lines.load(Ordering::Relaxed).checked_sub(1) {
+            // A log without a reader delays only one line.
+            let left = if self.wait_written() { left } else { 0 };
+            self.late_lines.fetch_min(left, Ordering::Relaxed);
+        }
         Ok(line.len())
     }
 
@@ -84,20 +119,16 @@ fn start_writer() -> std::io::Result<SyncSender<LogEntry>> {
     Ok(lines)
 }
 
-/// Guard of the log. Drop writes the buffered lines if standard error has a reader.
+/// Guard of the log. Drop writes the buffered lines if standard error has a reader. Later lines, such as those at the end
+/// of the runtime, are written at once.
 #[must_use = "keep the guard until the end of the program, so that the last lines are written"]
 #[derive(Debug)]
-pub struct LogGuard(SyncSender<LogEntry>);
+pub struct LogGuard(LineWriter);
 
 impl Drop for LogGuard {
     fn drop(&mut self) {
-        let lines = self.0.clone();
-        let (done, is_done) = sync_channel(1);
-        if let Err(TrySendError::Full(end)) = lines.try_send(LogEntry::End(done)) {
-            // A full queue holds up the sender until the log is read. Without a thread, the last lines are lost.
-            drop(std::thread::Builder::new().spawn(move || drop(lines.send(end))));
-        }
-        let _in_time = is_done.recv_timeout(FLUSH_TIMEOUT);
+        self.0.late_lines.store(LATE_LINES_MAX, Ordering::Relaxed);
+        self.0.wait_written();
     }
 }
 
@@ -155,7 +186,7 @@ where
         }
     };
 
-    let lines = start_writer().map_err(LogSetupError::Thread)?;
+    let lines = LineWriter::new(start_writer().map_err(LogSetupError::Thread)?);
     let (layer, change) = filtered_layer(filter.clone(), format, lines.clone());
 
     on_log_level(move |text| {
@@ -170,13 +201,13 @@ where
 fn filtered_layer<S>(
     filter: Targets,
     format: Format,
-    lines: SyncSender<LogEntry>,
+    lines: LineWriter,
 ) -> (Box<dyn Layer<S> + Send + Sync>, reload::Handle<Targets, S>)
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
     let layer = tracing_subscriber::fmt::layer::<S>()
-        .with_writer(move || LineWriter(lines.clone()))
+        .with_writer(move || lines.clone())
         // Internal errors would be printed, and a print to a closed standard error panics.
         .log_internal_errors(false)
         // The format adds the colours, after all fields are escaped.
@@ -454,7 +485,8 @@ mod tests {
         crate::tests::in_own_process(&[], async || {
             let (lines, queue) = super::sync_channel(2);
             let filter = parse("info,program=debug").unwrap();
-            let (layer, _change) = filtered_layer::<Registry>(filter, Format::Json, lines);
+            let (layer, _change) =
+                filtered_layer::<Registry>(filter, Format::Json, super::LineWriter::new(lines));
             // The command has such a layer if it exports no traces.
             let subscriber = tracing_subscriber::registry().with(layer).with(None::<Identity>);
             tracing::subscriber::with_default(subscriber, || {
@@ -480,11 +512,26 @@ mod tests {
     }
 
     #[test]
+    fn log_writer_waits_for_line_after_drop_of_guard_until_reader_is_late() {
+        use std::io::Write as _;
+
+        use super::LogEntry::{End, Line};
+
+        let (lines, queue) = super::sync_channel(8);
+        let mut writer = super::LineWriter::new(lines);
+        drop(super::LogGuard(writer.clone()));
+        writer.write_all(b"first").unwrap();
+        writer.write_all(b"second").unwrap();
+        let queued: Vec<_> = queue.try_iter().collect();
+        assert!(matches!(&queued[..], [End(_), Line(_), End(_), Line(_)]));
+    }
+
+    #[test]
     fn log_writer_drops_lines_and_never_waits_at_a_full_queue() {
         use std::io::Write as _;
 
         let (lines, queue) = super::sync_channel(1);
-        let mut writer = super::LineWriter(lines);
+        let mut writer = super::LineWriter::new(lines);
         writer.write_all(b"first").unwrap();
         writer.write_all(b"second").unwrap();
         writer.flush().unwrap();

@@ -131,10 +131,7 @@ fn pipe<M: Send + 'static>(actor: &ActorRef<M>, message: BoxFuture<'static, M>) 
     spawn_for(actor.get_cell(), guard, Box::pin(work))
 }
 
-fn forward<M: Send + 'static>(
-    actor: &ActorRef<M>,
-    messages: BoxStream<'static, M>,
-) -> AbortHandle {
+fn forward<M: Send + 'static>(actor: &ActorRef<M>, messages: BoxStream<'static, M>) -> AbortHandle {
     let guard = ExitGuard::of(actor.get_id().pid());
     let work = match guard.as_deref().and_then(record_of) {
         Some(record) => forward_to_worker(record, messages).boxed(),

@@ -67,6 +67,7 @@ pub struct Supervisor {
     give_up: GiveUpAction,
     /// Time for which a dynamic supervisor stops its children in reverse order.
     order_limit: Option<Duration>,
+    skips_accepted_work: bool,
     hook: Option<ExitHook>,
     init: Option<InitHook>,
     work_of: fn(&Launcher) -> ChildWork,
@@ -100,6 +101,7 @@ impl Supervisor {
             intensity_per_child: false,
             give_up: GiveUpAction::Release,
             order_limit: None,
+            skips_accepted_work: false,
             hook: None,
             init: None,
             work_of,
@@ -280,6 +282,9 @@ impl Supervisor {
         let mut machine = SupervisorMachine::new(settings, self.dynamic, specs, entropy)?;
         if let Some(limit) = self.order_limit {
             machine.set_order_limit(limit);
+        }
+        if self.skips_accepted_work {
+            machine.skip_accepted_work();
         }
         Ok(machine)
     }

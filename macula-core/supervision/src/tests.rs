@@ -8,14 +8,14 @@ mod first_starts;
 mod forwarding;
 mod ledger;
 mod linked;
-mod mailboxes;
-mod ownership;
 mod load;
+mod mailboxes;
 mod overrides;
+mod ownership;
 mod pauses;
 mod policies;
-mod stop_limits;
 mod receipts;
+mod stop_limits;
 mod supervisors;
 mod workers;
 

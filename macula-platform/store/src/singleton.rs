@@ -202,6 +202,8 @@ impl Singleton {
             .strategy(Strategy::OneForOne)
             .intensity(self.intensity, self.period)
             .escalate_give_up()
+            // Another node may lead by the time of the stop.
+            .skip_accepted_work()
             .auto_shutdown(AutoShutdown::AnySignificant)
             .restart(Restart::Temporary)
             .shutdown(Shutdown::Timeout(self.shutdown_timeout()))

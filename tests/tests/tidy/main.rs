@@ -250,7 +250,7 @@ fn source_files_are_all_compiled() {
 fn manual_names_version_of_ractor() {
     let read = |path: &str| std::fs::read_to_string(top().join(path)).unwrap();
     let manifest = read("Cargo.toml");
-    let version = manifest.split_once("\nractor = { version = \"").unwrap().1;
+    let version = manifest.split_once("\nractor = { version = \"=").unwrap().1;
     let version: Vec<&str> = version.split('.').take(2).collect();
     let dependency = format!("ractor = \"{}\"", version.join("."));
     let page = "docs/actors.md";

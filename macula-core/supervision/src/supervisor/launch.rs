@@ -134,6 +134,10 @@ pub trait SupervisorInternals {
     /// left after `limit` stop together.
     #[must_use]
     fn stop_in_order(self, limit: Duration) -> Self;
+
+    /// Makes the workers below this supervisor begin no further handler once it stops.
+    #[must_use]
+    fn skip_accepted_work(self) -> Self;
 }
 
 impl SupervisorInternals for Supervisor {
@@ -152,6 +156,10 @@ impl SupervisorInternals for Supervisor {
 
     fn stop_in_order(self, limit: Duration) -> Self {
         Self { order_limit: Some(limit), ..self }
+    }
+
+    fn skip_accepted_work(self) -> Self {
+        Self { skips_accepted_work: true, ..self }
     }
 }
 

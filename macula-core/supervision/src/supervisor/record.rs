@@ -72,7 +72,9 @@ impl SupervisorRecord {
         let Some(machine) = self.machine() else { return };
         let is_own_stop = machine.lock().on_stopping(TokioClock.now(), id, incarnation);
         if is_own_stop {
-self.wake();}}
+            self.wake();
+        }
+    }
 
     /// Forgets the failures of all children, and starts those that wait for the supervisor's back-off.
     pub(crate) fn end_backoffs(&self) {

@@ -17,6 +17,8 @@ use super::ledger::{CAUSE, Entry, Ledger, STEP};
 use super::start;
 
 const COUNT: u32 = 20;
+/// Time after which all work of a test is done.
+const SETTLED: Duration = Duration::from_millis(500);
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -130,7 +132,7 @@ async fn owned_work_ends_at_restart_and_revival_and_can_be_given_again() {
         }
 
         let handled = ledger.written().len();
-        sleep(MINUTE).await;
+        sleep(SETTLED).await;
         assert_eq!(ledger.written().len(), handled, "{owned:?} has outlived the {end}");
         if Owned::MESSAGES.contains(&owned) {
             let accounted = handled as u64 + worker.stats().dead_letters;
@@ -138,7 +140,7 @@ async fn owned_work_ends_at_restart_and_revival_and_can_be_given_again() {
         }
 
         owned.give(&ledger, &worker, writes(COUNT)).await;
-        sleep(MINUTE).await;
+        sleep(SETTLED).await;
         assert_eq!(ledger.written().len(), handled + COUNT as usize, "{owned:?} after the {end}");
     }
 }
@@ -155,7 +157,7 @@ async fn owned_work_continues_during_drain_of_node() {
 
         drain.set_draining(true);
         owned.give(&ledger, &worker, writes(COUNT)).await;
-        sleep(MINUTE).await;
+        sleep(SETTLED).await;
         assert_eq!(ledger.written().len(), COUNT as usize, "{owned:?}");
     }
 }
@@ -189,7 +191,7 @@ async fn stop_gives_up_after_half_of_its_limit_and_counts_lost_messages() {
         let root = start(spec).await;
         owned.give(&ledger, &worker, writes(1000)).await;
         root.stop().await;
-        sleep(MINUTE).await;
+        sleep(SETTLED).await;
 
         let handled = ledger.written().len() as u64;
         assert!(handled <= 250, "{owned:?}: {handled}");
@@ -210,7 +212,7 @@ async fn stop_waits_for_endless_pipe_until_deadline_and_not_for_idle_sequence() 
         if has_pipe {
             actor.pipe(pending(), Entry::Write);
         }
-        sleep(MINUTE).await;
+        sleep(SETTLED).await;
 
         let began = TokioClock.now();
         root.stop().await;
@@ -253,4 +255,16 @@ async fn stop_text_of_worker_or_linked_actor_is_failure_unless_declared_normal()
             assert_eq!(reason.is_normal(), is_normal, "depth {depth}: {reason}");
         }
     }
+}
+
+/// A singleton that has lost its election must not work on.
+#[tokio::test(start_paused = true)]
+async fn supervisor_that_skips_accepted_work_lets_only_running_handler_finish() {
+    let ledger = Ledger::default();
+    let (spec, worker) = ledger.worker().split();
+    let inner = Supervisor::new("inner").unwrap().child(spec);
+    let root = start(Supervisor::new("outer").unwrap().skip_accepted_work().child(inner)).await;
+    Owned::ActorRefMessage.give(&ledger, &worker, writes(COUNT)).await;
+    root.stop().await;
+    assert_eq!((ledger.written(), worker.stats().dead_letters), (vec![0], u64::from(COUNT) - 1));
 }

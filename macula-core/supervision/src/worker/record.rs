@@ -712,8 +712,8 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
     }
 
     fn mailbox(&self) -> Option<Mailbox> {
- Some(self.options.mailbox)
-}
+        Some(self.options.mailbox)
+    }
 
     fn liveness_count(&self) -> u64 {
         self.activity().liveness()

@@ -97,6 +97,8 @@ impl ActorWaker {
 /// The actor returns to ractor, and a new task wakes it again. A thread runs one task at a time. So if that task runs on
 /// the actor's thread, the actor's poll has ended, and has taken a message if there was one. Otherwise the attempt shows
 /// nothing, and is repeated. The order in which Tokio runs tasks thus decides only about the number of attempts.
+///
+/// A send that is in progress on another thread hides the later messages from the actor, and so from the check.
 #[derive(Default)]
 pub(crate) struct EmptyCheck {
     attempts: u32,
@@ -109,7 +111,7 @@ impl EmptyCheck {
     pub(crate) fn attempt(&mut self, waker: &ActorWaker) {
         let has_poll_ended = Arc::new(AtomicBool::new(false));
         let has_budget = tokio::task::coop::has_budget_remaining();
-        self.attempts += 1;
+        self.attempts = self.attempts.saturating_add(1);
         self.has_poll_ended = has_budget.then(|| Arc::clone(&has_poll_ended));
 
         let thread = std::thread::current().id();
@@ -125,10 +127,12 @@ impl EmptyCheck {
         self.has_poll_ended = None;
     }
 
-    /// Returns true if no further attempt is needed.
+    pub(crate) fn has_found_empty(&self) -> bool {
+        self.has_poll_ended.as_ref().is_some_and(|flag| flag.load(Ordering::Acquire))
+    }
+
+    /// Returns true if the mailbox was empty, or further attempts would delay the actor for too long.
     pub(crate) fn is_done(&self) -> bool {
-        let was_empty =
-            self.has_poll_ended.as_ref().is_some_and(|flag| flag.load(Ordering::Acquire));
-        was_empty || self.attempts >= CHECK_ATTEMPTS_MAX
+        self.has_found_empty() || self.attempts >= CHECK_ATTEMPTS_MAX
     }
 }

@@ -81,11 +81,13 @@ pub(super) async fn forward<M: Send + 'static>(
 }
 
 async fn send_all<M: Send + 'static>(actor: &ActorRef<M>, mut messages: BoxStream<'static, M>) {
-    let mut keeps_messages = false;
+    // Receipt that the actor has held for too long. No other is awaited until its drop.
+    let mut overdue: Option<Arc<ReceiptState>> = None;
     let mut has_converted = false;
 
     while let Some(message) = messages.next().await {
-        let receipt = ISSUED.with(Cell::take).filter(|_| !keeps_messages);
+        overdue.take_if(|receipt| receipt.is_dropped.load(Ordering::Relaxed));
+        let receipt = ISSUED.with(Cell::take);
         let is_converted =
             receipt.as_ref().is_some_and(|receipt| receipt.is_dropped.load(Ordering::Relaxed));
 
@@ -100,10 +102,11 @@ async fn send_all<M: Send + 'static>(actor: &ActorRef<M>, mut messages: BoxStrea
                 warn_unobserved(actor, "the actor's message does not contain the received message");
             }
             has_converted = true;
-        } else if tokio::time::timeout(RECEIPT_TIMEOUT, receipt.released.notified()).await.is_err()
+        } else if overdue.is_none()
+            && tokio::time::timeout(RECEIPT_TIMEOUT, receipt.released.notified()).await.is_err()
         {
             warn_unobserved(actor, "the actor has held a message for too long");
-            keeps_messages = true;
+            overdue = Some(receipt);
         }
 
         if matches!(actor.get_status(), ActorStatus::Stopping | ActorStatus::Stopped) {

@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use ractor::{ActorCell, ActorId, ActorStatus};
 use tokio::sync::watch;
 
-use crate::clock::{Clock as _, TokioClock};
 use crate::path::Path;
 use crate::proto::KILL_GRACE;
 
@@ -132,8 +131,7 @@ pub(super) async fn drain(path: &Path, owner: &ActorCell, deadline: Instant) {
         }
     };
 
-    let has_time = TokioClock.now() < deadline;
-    if has_time && tokio::time::timeout_at(deadline.into(), drain_levels).await.is_err() {
+    if tokio::time::timeout_at(deadline.into(), drain_levels).await.is_err() {
         let count =
             actors.0.iter().filter(|actor| actor.get_status() != ActorStatus::Stopped).count();
         tracing::warn!(%path, count, "killed linked actors that have not finished their messages in the time of the stop");

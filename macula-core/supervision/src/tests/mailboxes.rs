@@ -168,3 +168,24 @@ async fn stable_reference_follows_overflow_policy_until_end_of_stop() {
         assert_eq!(ledger.written(), Vec::from_iter(expected), "{overflow:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn stop_finishes_long_backlog_of_stable_reference() {
+    let mailbox = Mailbox::default().capacity(1).overflow(Overflow::Wait);
+    let (spec, worker) = counter().mailbox(mailbox).split();
+    let root = start(spec).await;
+    (0..3000).for_each(|_| assert!(worker.stable_ref().cast(Msg::Add(1)).is_ok()));
+    root.stop().await;
+    assert_eq!((worker.stats().accepted, worker.stats().dead_letters), (3000, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stable_reference_ends_when_kill_of_supervisor_removes_its_worker() {
+    let (spec, rooms) = crate::Supervisor::dynamic("rooms", 1).unwrap().split();
+    let _root = start(spec).await;
+    let (spec, worker) = counter().split();
+    rooms.start_child(spec).await.unwrap();
+    let stable = worker.stable_ref();
+    rooms.cell().unwrap().kill();
+    stable.wait(Some(MINUTE)).await.unwrap();
+}

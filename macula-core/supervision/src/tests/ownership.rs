@@ -268,3 +268,26 @@ async fn supervisor_that_skips_accepted_work_lets_only_running_handler_finish() 
     root.stop().await;
     assert_eq!((ledger.written(), worker.stats().dead_letters), (vec![0], u64::from(COUNT) - 1));
 }
+
+#[tokio::test(start_paused = true)]
+async fn stop_of_draining_actor_keeps_its_limit() {
+    let ledger = Ledger::default();
+    let (spec, worker) = ledger.worker().split();
+    let root = start(spec).await;
+    Owned::ActorRefMessage.give(&ledger, &worker, writes(1000)).await;
+    worker.actor_ref().unwrap().drain().unwrap();
+    root.stop().await;
+    assert_eq!((ledger.written().len(), worker.stats().dead_letters), (250, 750));
+    assert_eq!(worker.wait_exit(1).await, Some(ExitReason::Shutdown));
+}
+
+#[tokio::test(start_paused = true)]
+async fn linked_actor_gets_time_after_owner_has_used_its_own() {
+    let ledger = Ledger::default();
+    let (spec, worker) = ledger.worker().split();
+    let root = start(spec).await;
+    worker.actor_ref().unwrap().pipe(pending(), Entry::Write);
+    Owned::LinkedActor.give(&ledger, &worker, writes(270)).await;
+    root.stop().await;
+    assert_eq!(ledger.written().len(), 270);
+}

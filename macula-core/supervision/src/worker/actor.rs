@@ -16,11 +16,12 @@ use std::time::Instant;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use pin_project_lite::pin_project;
-use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::{Actor, ActorProcessingErr, ActorRef, ActorStatus, SupervisionEvent};
 use tokio::task::JoinSet;
 use tracing::Instrument as _;
 
 use crate::blocking::as_actor;
+use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::exit::{ExitReason, Ignore};
 use crate::guard::{ExitGuard, LinkedExit, StopContext, StopReasonMonitor};
 use crate::record::ChildRecord;
@@ -32,6 +33,9 @@ use super::record::WorkerRecord;
 use super::sent::{ExpectedMessages, MessageOrigin};
 use super::variant::describe;
 use super::watch::catch_panic;
+
+/// Linked actors get at least this fraction of the time for accepted work, even if their owner has used all of it.
+const LINKS_SHARE_DIVISOR: u32 = 5;
 
 /// The wrapper. Fields drop in order: the guard last.
 pub(super) struct Supervised<A: Actor> {
@@ -247,7 +251,7 @@ impl<A: Actor> Supervised<A> {
         &self,
         guarded: &mut GuardedState<A>,
     ) -> Result<Option<QueuedMessage<A::Msg>>, ExitReason> {
-        let step = self.record.queue().step();
+        let step = self.record.step();
         let is_collecting = matches!(step, QueueStep::Collect);
         self.delivery.is_collecting.store(is_collecting, Ordering::Relaxed);
 
@@ -310,7 +314,7 @@ impl<A: Actor> Supervised<A> {
     ) -> Result<(), ActorProcessingErr> {
         // ractor does not tell `post_stop` its cause. But only the first `stop` of an actor succeeds.
         let was_stopped = matches!(myself.stop_and_wait(None, None).now_or_never(), Some(Err(_)));
-        while !was_stopped && self.record.cell().is_some() {
+        while !was_stopped && self.record.cell().is_some() && !self.record.queue().gives_up() {
             let Some(queued) = self.record.queue().pop() else { break };
             self.handle_queued(myself.clone(), queued, state).await?;
         }
@@ -401,7 +405,10 @@ impl<A: Actor> Actor for Supervised<A> {
         event: SupervisionEvent,
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        guarded.linked_exit = None;
+        // An actor may also answer an exit with `drain`, and then ends later.
+        if myself.get_status() != ActorStatus::Draining {
+            guarded.linked_exit = None;
+        }
         if self.has_ended() {
             return Ok(());
         }
@@ -421,9 +428,8 @@ impl<A: Actor> Actor for Supervised<A> {
         if let SupervisionEvent::ActorStarted(child) = &event {
             self.guard.note_started(child, &self.stop_reasons);
         }
-        guarded.linked_exit =
-            LinkedExit::of(&event, &self.record.options.normal_stops).map(Box::new);
-        if guarded.linked_exit.is_some() {
+        if let Some(exit) = LinkedExit::of(&event, &self.record.options.normal_stops) {
+            guarded.linked_exit.get_or_insert_with(|| Box::new(exit));
             // A stop comes before this wake-up. So if the wake-up arrives, the actor has survived the exit.
             self.record.queue().wake();
         }
@@ -439,9 +445,11 @@ impl<A: Actor> Actor for Supervised<A> {
         guarded: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         if self.record.queue().len() > 0 {
-            Box::pin(self.finish_drain(&myself, &mut guarded.state)).await?;
+            let rest = Box::pin(self.finish_drain(&myself, &mut guarded.state));
+            within_stop_limit(&self.record.position, self.incarnation, rest).await?;
         }
         let deadline = self.record.queue().stop_deadline();
+        let finish_limit = self.record.queue().finish_limit();
         self.record.close(self.incarnation);
 
         let abrupt_end = self.delivery.abrupt_end.lock().take();
@@ -469,8 +477,11 @@ impl<A: Actor> Actor for Supervised<A> {
 
         // The linked actors come last, because `post_stop` may give them work.
         if let Some(deadline) = deadline
+            && let Some(limit) = finish_limit
             && self.guard.has_links()
         {
+            let deadline =
+                deadline.max(deadline_after(TokioClock.now(), limit / LINKS_SHARE_DIVISOR));
             Box::pin(self.guard.drain_links(deadline, &self.stop_reasons)).await;
         }
         if guarded.is_shut_down {

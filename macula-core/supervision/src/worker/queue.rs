@@ -11,13 +11,13 @@
 //! - While the running actor has a step to take, `is_active` is true: a wake-up is on its way, or follows the handler.
 
 use std::collections::VecDeque;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use ractor::ActorStatus;
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use crate::clock::{Clock as _, TokioClock};
+use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::wake_up::{ActorWaker, EmptyCheck};
 
 use super::sent::MessageOrigin;
@@ -64,6 +64,8 @@ enum StopMessage {
 }
 
 struct GracefulStop {
+    /// Time for the accepted work. A stop for a restart has none.
+    limit: Duration,
     deadline: Instant,
     rounds: u32,
     message: StopMessage,
@@ -127,6 +129,18 @@ impl<M> WorkerQueue<M> {
         self.stop.as_ref().map(|stop| stop.deadline)
     }
 
+    /// Returns the time for the accepted work, during a stop that has some.
+    pub(super) fn finish_limit(&self) -> Option<Duration> {
+        self.stop.as_ref().map(|stop| stop.limit).filter(|limit| !limit.is_zero())
+    }
+
+    /// Returns true if a stop has reached its limits.
+    pub(super) fn gives_up(&self) -> bool {
+        self.stop
+            .as_ref()
+            .is_some_and(|stop| stop.rounds > STOP_ROUNDS_MAX || TokioClock.now() >= stop.deadline)
+    }
+
     /// Returns true if the actor has got its stop message, or should have.
     pub(super) fn awaits_own_stop(&self) -> bool {
         self.stop.as_ref().is_some_and(|stop| stop.message != StopMessage::None)
@@ -155,9 +169,10 @@ impl<M> WorkerQueue<M> {
         self.wake();
     }
 
-    pub(super) fn request_stop(&mut self, deadline: Instant, has_message: bool) {
+    pub(super) fn request_stop(&mut self, limit: Duration, has_message: bool) {
+        let deadline = deadline_after(TokioClock.now(), limit);
         let message = if has_message { StopMessage::Due } else { StopMessage::None };
-        self.stop = Some(GracefulStop { deadline, rounds: 0, message });
+        self.stop = Some(GracefulStop { limit, deadline, rounds: 0, message });
         // An attempt that has begun may have missed messages that are older than the stop.
         self.note_input();
         self.wake();
@@ -203,20 +218,19 @@ impl<M> WorkerQueue<M> {
 
     /// Returns the action for a wake-up.
     pub(super) fn step(&mut self) -> QueueStep<M> {
+        let gives_up = self.gives_up();
+
         // A draining actor ends when ractor's mailbox is empty, so that mailbox has to come last.
         let status = self.waker.as_ref().map(|waker| waker.actor.get_status());
-        if status == Some(ActorStatus::Draining) {
+        if status == Some(ActorStatus::Draining) && !gives_up {
             self.collection = None;
             self.wants_count = false;
             self.is_active = self.len() > 0;
-            return self.pop().map_or(QueueStep::Idle, QueueStep::Handle);
+            let idle = self.stop_deadline().map_or(QueueStep::Idle, QueueStep::WaitUntil);
+            return self.pop().map_or(idle, QueueStep::Handle);
         }
 
         // A stop that gives up collects once more, so that all lost messages are counted.
-        let gives_up = self
-            .stop
-            .as_ref()
-            .is_some_and(|stop| stop.rounds > STOP_ROUNDS_MAX || TokioClock.now() >= stop.deadline);
         let needs_messages = self.collected.is_empty() && self.has_work();
         match &self.collection {
             Some(check) if check.is_done() => self.end_collection(),

@@ -21,7 +21,6 @@ use ractor::{ActorCell, ActorStatus, MessagingErr, SpawnErr};
 use tokio::sync::{Notify, oneshot};
 
 use crate::blocking::{blocked_for, current_actor};
-use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::context::{SharedTreeContext, TreePosition};
 use crate::event::{DeadLetterReason, TreeEventKind};
 use crate::exit::ExitReason;
@@ -33,7 +32,7 @@ use crate::wake_up::ActorWaker;
 
 use super::activity::WorkerActivity;
 use super::options::MessageOptions;
-use super::queue::{PendingSenders, QueuedMessage, WorkerQueue};
+use super::queue::{PendingSenders, QueueStep, QueuedMessage, WorkerQueue};
 use super::sent::{ExpectedMessages, MessageOrigin, Recount, SentMessages};
 
 /// Way by which a message comes to the mailbox.
@@ -95,7 +94,11 @@ impl<M> WorkerRecordState<M> {
     }
 
     /// Returns the number of messages that are kept for the next incarnation, or `None` if there is no stash.
-    const fn stash_capacity(&self) -> Option<usize> {
+    fn stash_capacity(&self) -> Option<usize> {
+        // No restart follows a stop that finishes the accepted work.
+        if self.queue.finish_limit().is_some() {
+            return None;
+        }
         match (self.status.presence, self.mailbox.absence) {
             (Availability::Restarting | Availability::Unborn, WhileRestarting::Stash(max)) => {
                 Some(max)
@@ -345,6 +348,16 @@ impl<M> WorkerRecord<M> {
         }
     }
 
+    /// Returns the action for a wake-up.
+    pub(super) fn step(&self) -> QueueStep<M> {
+        let mut state = self.state.lock();
+        let has_sent_messages = state.sent_count > self.counts.taken.load(Ordering::SeqCst);
+        if has_sent_messages && state.queue.stop_deadline().is_some() {
+            state.queue.note_input();
+        }
+        state.queue.step()
+    }
+
     /// Moves a message from ractor's mailbox to the queue.
     pub(super) fn collect(&self, expected: &mut ExpectedMessages<M>, message: M) {
         let mut state = self.state.lock();
@@ -463,6 +476,7 @@ impl<M> WorkerRecord<M> {
     ) {
         let count = dead.len() as u64 + lost;
         state.stats.dead_letters += count;
+        let has_references = !state.references.is_empty();
         drop(state);
 
         dead.into_iter().for_each(drop_message);
@@ -472,6 +486,10 @@ impl<M> WorkerRecord<M> {
             tree.log_dead_letters(&path, count);
             let reason = DeadLetterReason::Ended;
             tree.publish(path, 0, TreeEventKind::DeadLetters { count, reason });
+        }
+
+        if has_references && self.has_ended_for_good() {
+            self.state.lock().end_references();
         }
         self.change.notify_waiters();
     }
@@ -650,9 +668,8 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
             }
         }
 
-        let deadline = deadline_after(TokioClock.now(), finish_within);
         state.status.close(state.status.incarnation);
-        state.queue.request_stop(deadline, has_time && self.options.stop_message.is_some());
+        state.queue.request_stop(finish_within, has_time && self.options.stop_message.is_some());
         drop(locked);
         self.change.notify_waiters();
         true
@@ -704,11 +721,7 @@ impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
 
         let is_restarting = next == ChildFate::Restarting;
         let dead = if is_restarting { VecDeque::new() } else { std::mem::take(&mut state.stash) };
-        let has_references = !state.references.is_empty();
         self.discard_rest(state, dead, 0);
-        if has_references && self.has_ended_for_good() {
-            self.state.lock().end_references();
-        }
     }
 
     fn mailbox(&self) -> Option<Mailbox> {

@@ -71,7 +71,7 @@ impl<M: Send + 'static> Actor for StableReference<M> {
             return Ok(());
         }
 
-        if check.take_if(|check| check.is_done()).is_some() {
+        if check.take_if(|check| check.has_found_empty()).is_some() {
             record.end_sender(|senders| &mut senders.references);
         } else {
             check.get_or_insert_default().attempt(&waker);

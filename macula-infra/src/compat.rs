@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use macula_core::identity::NodeId;
 use macula_core::network::RequestHandler;
-use macula_core::supervision::Handle;
+use macula_core::supervision::{Handle, ractor};
 use macula_infra_calls::names::LocateError;
 use macula_infra_calls::remote::{Remote, ReplyTo, ServeError, ServiceRegistration};
 use macula_infra_peers::pool::ProtectReason;
@@ -35,7 +35,7 @@ impl Mesh {
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
     ) -> Result<ServiceRegistration, ServeError>
     where
-        M: Send + 'static,
+        M: ractor::Message,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use macula_core::identity::NodeId;
 use macula_core::network::NameStore;
 use macula_core::stopping::DrainSignal;
-use macula_core::supervision::Handle;
+use macula_core::supervision::{Handle, ractor};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -108,7 +108,7 @@ impl Mesh {
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
     ) -> RegisterBuilder<'_>
     where
-        M: Send + 'static,
+        M: ractor::Message,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {
@@ -309,7 +309,7 @@ impl Mesh {
 #[expect(clippy::module_name_repetitions, reason = "the trait has the name of its type")]
 pub trait MeshInternals {
     /// Begins to describe an actor that takes several types of request under a name.
-    fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M>;
+    fn service<M: ractor::Message>(&self, name: &str) -> ActorService<M>;
 
     /// Returns the client of the [service](Self::service) with a name.
     fn client(&self, name: &str) -> ServiceClient;
@@ -328,7 +328,7 @@ pub trait MeshInternals {
 }
 
 impl MeshInternals for Mesh {
-    fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M> {
+    fn service<M: ractor::Message>(&self, name: &str) -> ActorService<M> {
         service::describe(self.calling.served.clone(), name)
     }
 

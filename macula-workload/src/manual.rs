@@ -25,6 +25,7 @@ pages! {
     FromErlangMacula "../../docs/from-erlang-macula.md"
     FromNats "../../docs/from-nats.md"
     FromOtp "../../docs/from-otp.md"
+    FromRactor "../../docs/from-ractor.md"
     Jobs "../../docs/jobs.md"
     KeyValue "../../docs/key-value.md"
     Network "../../docs/network.md"

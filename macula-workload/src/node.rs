@@ -538,7 +538,7 @@ impl Node {
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
     ) -> RegisterBuilder<'_>
     where
-        M: Send + 'static,
+        M: ractor::Message,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {
@@ -576,7 +576,7 @@ impl Node {
     /// Begins to describe an actor that takes several types of request under a name.
     ///
     /// [`ActorService`] has an example.
-    pub fn service<M: Send + 'static>(&self, name: &str) -> ActorService<M> {
+    pub fn service<M: ractor::Message>(&self, name: &str) -> ActorService<M> {
         self.mesh().service(name)
     }
 

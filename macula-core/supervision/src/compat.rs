@@ -62,7 +62,7 @@ impl<A: Actor> Worker<A> {
 }
 
 #[doc(hidden)]
-impl<M: Send + 'static> Handle<M> {
+impl<M: ractor::Message> Handle<M> {
     renamed! {
         async fn room(&self) = wait_capacity;
         async fn next_life(&self, incarnation: u64) -> Option<u64> = wait_restarted;

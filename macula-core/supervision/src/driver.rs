@@ -19,10 +19,11 @@ use std::fmt::Debug;
 use std::marker::PhantomData;
 use std::time::Instant;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 
 use crate::clock::Clock;
 use crate::machine::Machine;
+use crate::ractor_features::{LocalMessage, PlainActor};
 
 /// Maximum number of inputs and deadlines in one turn, after which ractor's other ports are served.
 const TURN_STEPS_MAX: usize = 256;
@@ -167,7 +168,14 @@ where
     }
 }
 
-impl<M, E, C> Actor for MachineActor<M, E, C>
+impl LocalMessage for Wake {}
+
+crate::impl_actor!(
+    [M: Machine + Send + 'static, E: Effects<M>, C: Clock] MachineActor<M, E, C>
+    where M::Input: Send + 'static
+);
+
+impl<M, E, C> PlainActor for MachineActor<M, E, C>
 where
     M: Machine + Send + 'static,
     M::Input: Send + 'static,

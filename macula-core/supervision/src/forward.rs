@@ -90,7 +90,7 @@ pub trait ActorRefExt<M>: sealed::Sealed {
         S: Stream + Send + 'static;
 }
 
-impl<M: Send + 'static> ActorRefExt<M> for ActorRef<M> {
+impl<M: ractor::Message> ActorRefExt<M> for ActorRef<M> {
     fn pipe<F>(
         &self,
         future: F,
@@ -114,7 +114,7 @@ impl<M: Send + 'static> ActorRefExt<M> for ActorRef<M> {
     }
 }
 
-fn pipe<M: Send + 'static>(actor: &ActorRef<M>, message: BoxFuture<'static, M>) -> AbortHandle {
+fn pipe<M: ractor::Message>(actor: &ActorRef<M>, message: BoxFuture<'static, M>) -> AbortHandle {
     let guard = ExitGuard::of(actor.get_id().pid());
     let record = guard.as_deref().and_then(record_of::<M>);
     let hold = record.as_ref().map(WorkerRecord::hold_stop);
@@ -131,7 +131,10 @@ fn pipe<M: Send + 'static>(actor: &ActorRef<M>, message: BoxFuture<'static, M>) 
     spawn_for(actor.get_cell(), guard, Box::pin(work))
 }
 
-fn forward<M: Send + 'static>(actor: &ActorRef<M>, messages: BoxStream<'static, M>) -> AbortHandle {
+fn forward<M: ractor::Message>(
+    actor: &ActorRef<M>,
+    messages: BoxStream<'static, M>,
+) -> AbortHandle {
     let guard = ExitGuard::of(actor.get_id().pid());
     let work = match guard.as_deref().and_then(record_of) {
         Some(record) => forward_to_worker(record, messages).boxed(),
@@ -163,7 +166,7 @@ async fn forward_to_worker<M>(record: Arc<WorkerRecord<M>>, mut messages: BoxStr
     }
 }
 
-fn record_of<M: Send + 'static>(guard: &ExitGuard) -> Option<Arc<WorkerRecord<M>>> {
+fn record_of<M: ractor::Message>(guard: &ExitGuard) -> Option<Arc<WorkerRecord<M>>> {
     let record: Arc<dyn Any + Send + Sync> = guard.end.child();
     record.downcast().ok()
 }

@@ -10,7 +10,7 @@ use std::task::Poll;
 
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
@@ -23,6 +23,7 @@ use crate::guard::ExitGuard;
 use crate::path::{InvalidId, Path};
 use crate::policy::{ChildKind, Restart};
 use crate::proto::{LifecycleChange, ReportContext};
+use crate::ractor_features::PlainActor;
 use crate::record::wait_for;
 use crate::supervisor::{Supervisor, SupervisorHandle};
 use crate::wake_batch;
@@ -173,7 +174,9 @@ impl Drop for OwnedHandlers {
     }
 }
 
-impl Actor for HandlerOwner {
+crate::impl_actor!(HandlerOwner);
+
+impl PlainActor for HandlerOwner {
     type Msg = ();
     type State = OwnedHandlers;
     type Arguments = Arc<CurrentOwner>;

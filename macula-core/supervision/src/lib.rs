@@ -165,6 +165,8 @@
 //! | `metrics` | `RunningTree::record_metrics`, which reports a tree to the recorder of the crate `metrics` |
 //! | `test-util` | a wall clock that tests can set |
 //!
+//! A program may turn on the features `async-trait` and `cluster` of ractor. See `docs/from-ractor.md`.
+//!
 //! The manual in the repository has more in `docs/supervision.md`, `docs/actors.md`, `docs/tasks.md` and `docs/from-otp.md`.
 //!
 //! # Internals
@@ -248,7 +250,9 @@ pub use supervisor::{
     Init, Observer, RunningTree, StartedChild, Supervisor, SupervisorHandle, TreeNode,
 };
 pub use task::{Task, TaskStream, TaskSupervisor, Tasks};
-pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
+pub use worker::{
+    ActorCallError, AdoptedActor, Handle, RunTask, Start, TaskWorker, ThreadLocalWorker, Worker,
+};
 
 // For the other tiers.
 #[doc(hidden)]
@@ -259,6 +263,7 @@ pub use {
     forward::plain::ForwardReceipt,
     handlers::{HandlerPermit, HandlerTasks},
     load::LoadSeries,
+    ractor_features::{LocalMessage, PlainActor, selected_actor_impl},
     supervisor::{ObserverInternals, RunningTreeInternals, SupervisorInternals},
     watchdog::StopWatchdog,
     worker::{HandleInternals, background, catch_panic, watched},

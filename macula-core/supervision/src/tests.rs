@@ -1,5 +1,6 @@
 //! The supervisor as an actor: what its own parts must do together.
 
+mod adopted;
 mod assumptions;
 mod compat;
 mod debug;
@@ -17,6 +18,7 @@ mod policies;
 mod receipts;
 mod stop_limits;
 mod supervisors;
+mod thread_local;
 mod workers;
 
 use std::future::pending;

@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorCell, ActorId, ActorProcessingErr, ActorRef, SpawnErr, SupervisionEvent};
 
+use crate::ractor_features::PlainActor;
+
 /// Number of attempts after which an [`EmptyCheck`] ends, so that an endless flood of messages does not prolong it.
 const CHECK_ATTEMPTS_MAX: u32 = 1024;
 
@@ -59,7 +61,9 @@ impl WakeUpSource {
 
 struct WakeUpSourceActor;
 
-impl Actor for WakeUpSourceActor {
+crate::impl_actor!(WakeUpSourceActor);
+
+impl PlainActor for WakeUpSourceActor {
     type Msg = ();
     type State = ();
     type Arguments = ();

@@ -102,7 +102,7 @@ impl Rpc {
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
     ) -> Result<Advertisement, ServeError>
     where
-        M: Send + 'static,
+        M: ractor::Message,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {

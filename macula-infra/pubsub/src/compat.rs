@@ -76,7 +76,7 @@ impl PubSub {
     }
 
     #[deprecated(note = "use `receive(..).to_actor(..)`")]
-    pub fn subscribe_actor<M: Send + 'static>(
+    pub fn subscribe_actor<M: ractor::Message>(
         &self,
         pattern: &Pattern,
         options: &SubscribeOptions,

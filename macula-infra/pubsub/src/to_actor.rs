@@ -32,7 +32,7 @@ impl SubscribeBuilder<'_> {
     /// # Errors
     ///
     /// [`SubscribeError`]; nothing changed.
-    pub fn to_actor<M: Send + 'static>(
+    pub fn to_actor<M: ractor::Message>(
         self,
         handle: &Handle<M>,
         message: impl Fn(Event) -> M + Send + Sync + 'static,
@@ -60,7 +60,7 @@ enum ActorAttempt {
 }
 
 /// Sends the events of a subscription to an actor, until one of the two has ended.
-async fn forward<M: Send + 'static>(
+async fn forward<M: ractor::Message>(
     mut subscription: Subscription,
     handle: Handle<M>,
     message: impl Fn(Event) -> M + Sync,
@@ -97,7 +97,7 @@ async fn forward<M: Send + 'static>(
     }
 }
 
-async fn attempt_with_retries<M: Send + 'static>(
+async fn attempt_with_retries<M: ractor::Message>(
     handle: &Handle<M>,
     convert: &(impl Fn(Event) -> M + Sync),
     event: Event,
@@ -113,7 +113,7 @@ async fn attempt_with_retries<M: Send + 'static>(
 }
 
 /// Sends an event to an actor, and waits while the actor is full or restarting. With `is_awaited`, also waits for the handler.
-async fn attempt<M: Send + 'static>(
+async fn attempt<M: ractor::Message>(
     handle: &Handle<M>,
     convert: &(impl Fn(Event) -> M + Sync),
     event: Event,

@@ -5,9 +5,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use macula_core::supervision::{Shutdown, Start, Worker};
+use macula_core::supervision::{LocalMessage, PlainActor, Shutdown, Start, Worker, impl_actor};
 use parking_lot::Mutex;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -146,7 +146,11 @@ impl Drop for OccupiedSlot {
     }
 }
 
-impl Actor for EndpointActor {
+impl LocalMessage for EndpointFailed {}
+
+impl_actor!(EndpointActor);
+
+impl PlainActor for EndpointActor {
     type Msg = EndpointFailed;
     type State = EndpointActorState;
     type Arguments = EndpointParts;

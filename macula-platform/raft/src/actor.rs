@@ -10,10 +10,10 @@ use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, Caller, RequestHandler, RequestRefusal};
 use macula_core::path::InvalidId;
-use macula_core::supervision::{Backoff, Shutdown, Worker};
+use macula_core::supervision::{Backoff, LocalMessage, PlainActor, Shutdown, Worker, impl_actor};
 use macula_platform_storage::media::{StoreError, archive};
 use parking_lot::Mutex;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 use tokio::task::JoinSet;
 
 use super::bootstrap::RaftCounters;
@@ -291,7 +291,11 @@ impl<R: ReplicatedState> RaftRunner<R> {
     }
 }
 
-impl<R: ReplicatedState> Actor for RaftRunner<R> {
+impl LocalMessage for RaftMsg {}
+
+impl_actor!([R: ReplicatedState] RaftRunner<R>);
+
+impl<R: ReplicatedState> PlainActor for RaftRunner<R> {
     type Msg = RaftMsg;
     type State = RaftRunnerState;
     type Arguments = ConsensusNodeParts;

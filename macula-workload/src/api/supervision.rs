@@ -67,9 +67,9 @@ pub use macula_core::supervision::{
 };
 #[doc(no_inline)]
 pub use macula_core::supervision::{
-    BackoffOverride, ChildPolicy, CrashReport, MailboxOverride, Observer, Override, Overrides,
-    PARTITIONS_MAX, POOL_WORKERS_MAX, PolicySource, PolicyValue, RunTask, RunningTree, StateFn,
-    SupervisorFlags, TaskWorker, TreeOptions,
+    AdoptedActor, BackoffOverride, ChildPolicy, CrashReport, MailboxOverride, Observer, Override,
+    Overrides, PARTITIONS_MAX, POOL_WORKERS_MAX, PolicySource, PolicyValue, RunTask, RunningTree,
+    StateFn, SupervisorFlags, TaskWorker, ThreadLocalWorker, TreeOptions,
 };
 
 #[doc(hidden)]

@@ -42,7 +42,7 @@ impl Node {
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
     ) -> Result<ServiceRegistration, ServeError>
     where
-        M: Send + 'static,
+        M: ractor::Message,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {

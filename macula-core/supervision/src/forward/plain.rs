@@ -73,14 +73,14 @@ struct ReceiptState {
 }
 
 /// Sends the messages to the actor, until they or the actor have ended.
-pub(super) async fn forward<M: Send + 'static>(
+pub(super) async fn forward<M: ractor::Message>(
     actor: &ActorRef<M>,
     messages: BoxStream<'static, M>,
 ) {
     ISSUED.scope(Cell::new(None), send_all(actor, messages)).await;
 }
 
-async fn send_all<M: Send + 'static>(actor: &ActorRef<M>, mut messages: BoxStream<'static, M>) {
+async fn send_all<M: ractor::Message>(actor: &ActorRef<M>, mut messages: BoxStream<'static, M>) {
     // Receipt that the actor has held for too long. No other is awaited until its drop.
     let mut overdue: Option<Arc<ReceiptState>> = None;
     let mut has_converted = false;

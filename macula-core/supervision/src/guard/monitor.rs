@@ -10,6 +10,7 @@ use ractor::{
 
 use crate::exit::ExitReason;
 use crate::path::Path;
+use crate::ractor_features::PlainActor;
 
 use super::ExitState;
 use super::cause::StopContext;
@@ -111,7 +112,9 @@ impl Drop for StopReasonMonitorState {
 
 struct StopReasonMonitorActor;
 
-impl Actor for StopReasonMonitorActor {
+crate::impl_actor!(StopReasonMonitorActor);
+
+impl PlainActor for StopReasonMonitorActor {
     type Msg = ();
     type State = StopReasonMonitorState;
     type Arguments = StopReasonMonitorState;

@@ -24,6 +24,7 @@ use crate::blocking::as_actor;
 use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::exit::{ExitReason, Ignore};
 use crate::guard::{ExitGuard, LinkedExit, StopContext, StopReasonMonitor};
+use crate::ractor_features::{PlainActor, call_handle};
 use crate::record::ChildRecord;
 use crate::wake_up::{ActorWaker, WakeUpSources};
 
@@ -345,7 +346,9 @@ fn record_failure(guard: &ExitGuard, failure: ActorFailure) -> ActorProcessingEr
     error
 }
 
-impl<A: Actor> Actor for Supervised<A> {
+crate::impl_actor!([A: Actor] Supervised<A>);
+
+impl<A: Actor> PlainActor for Supervised<A> {
     type Msg = A::Msg;
     type State = GuardedState<A>;
     type Arguments = A::Arguments;
@@ -395,7 +398,8 @@ impl<A: Actor> Actor for Supervised<A> {
 
         self.record.note_taken(&mut guarded.expected, &message);
         let variant = self.note_message(&message);
-        let code = self.run(self.actor.handle(myself, message, &mut guarded.state), Some(variant));
+        let code =
+            self.run(call_handle(&self.actor, myself, message, &mut guarded.state), Some(variant));
         ActorHandler { code: Some(code), has_waited: false }
     }
 

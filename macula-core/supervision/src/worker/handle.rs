@@ -109,7 +109,7 @@ impl<M> Debug for Handle<M> {
     }
 }
 
-impl<M: Send + 'static> Handle<M> {
+impl<M: ractor::Message> Handle<M> {
     /// Sends a message and does not wait for anything.
     ///
     /// # Errors
@@ -255,7 +255,7 @@ pub trait HandleInternals<M> {
     fn deliver(&self, message: M) -> impl Future<Output = Result<bool, SendError<M>>> + Send;
 }
 
-impl<M: Send + 'static> HandleInternals<M> for Handle<M> {
+impl<M: ractor::Message> HandleInternals<M> for Handle<M> {
     async fn deliver(&self, message: M) -> Result<bool, SendError<M>> {
         let (receipt, handled) = tokio::sync::oneshot::channel();
         self.record.send(message, &mut SendRoute::WithReceipt(Some(receipt))).await?;

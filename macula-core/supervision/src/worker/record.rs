@@ -495,7 +495,7 @@ impl<M> WorkerRecord<M> {
     }
 }
 
-impl<M: Send + 'static> WorkerRecord<M> {
+impl<M: ractor::Message> WorkerRecord<M> {
     /// Sends a message, and waits for nothing.
     pub(super) fn try_send(&self, message: M, route: &mut SendRoute) -> Result<(), SendError<M>> {
         let mut locked = self.state.lock();
@@ -637,7 +637,7 @@ impl<M> Drop for WaitingSender<'_, M> {
     }
 }
 
-impl<M: Send + 'static> ChildRecord for WorkerRecord<M> {
+impl<M: ractor::Message> ChildRecord for WorkerRecord<M> {
     fn status(&self) -> ChildStatus {
         self.state.lock().status
     }

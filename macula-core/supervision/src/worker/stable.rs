@@ -2,15 +2,16 @@
 
 use std::sync::{Arc, Weak};
 
-use ractor::{Actor, ActorProcessingErr, ActorRef, ActorRuntime, SpawnErr, SupervisionEvent};
+use ractor::{ActorProcessingErr, ActorRef, ActorRuntime, SpawnErr, SupervisionEvent};
 
 use crate::mailbox::SendError;
+use crate::ractor_features::PlainActor;
 use crate::wake_up::EmptyCheck;
 
 use super::record::{SendRoute, WorkerRecord};
 
 /// Starts the actor behind a stable reference. The record stops that actor when no incarnation can follow.
-pub(super) fn start<M: Send + 'static>(
+pub(super) fn start<M: ractor::Message>(
     record: &Arc<WorkerRecord<M>>,
     name: Option<String>,
 ) -> Result<ActorRef<M>, SpawnErr> {
@@ -23,7 +24,9 @@ pub(super) fn start<M: Send + 'static>(
 
 struct StableReference<M>(Weak<WorkerRecord<M>>);
 
-impl<M: Send + 'static> Actor for StableReference<M> {
+crate::impl_actor!([M: ractor::Message] StableReference<M>);
+
+impl<M: ractor::Message> PlainActor for StableReference<M> {
     type Msg = M;
     /// Check for which a stop of the worker waits.
     type State = Option<EmptyCheck>;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 
 use crate::blocking::current_actor;
 use crate::child::{Launcher, StartContext};
@@ -14,6 +14,7 @@ use crate::guard::ExitGuard;
 use crate::path::{ChildId, InvalidId};
 use crate::policy::{Restart, Shutdown};
 use crate::proto::ChildWork;
+use crate::ractor_features::{LocalMessage, PlainActor};
 
 use super::background::BackgroundTask;
 use super::record::WorkerRecord;
@@ -162,7 +163,11 @@ pub(super) fn task_launcher(launch: WorkerLaunch<TaskWorker>) -> Launcher {
     launcher(launch)
 }
 
-impl Actor for TaskWorker {
+impl LocalMessage for RunTask {}
+
+crate::impl_actor!(TaskWorker);
+
+impl PlainActor for TaskWorker {
     type Msg = RunTask;
     type State = ();
     type Arguments = ();

@@ -43,7 +43,7 @@ pub struct ActorService<M> {
     requests: BTreeMap<&'static str, ToMessage<M>>,
 }
 
-impl<M: Send + 'static> ActorService<M> {
+impl<M: ractor::Message> ActorService<M> {
     /// Adds a type of request. `message` makes the actor's message, and is usually a variant of its enum.
     ///
     /// # Panics

@@ -185,7 +185,7 @@ pub fn actor<M, Q, R>(
     message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
 ) -> Arc<dyn CallHandler>
 where
-    M: Send + 'static,
+    M: ractor::Message,
     Q: DeserializeOwned + Send + 'static,
     R: Serialize + Send + 'static,
 {
@@ -193,7 +193,7 @@ where
 }
 
 /// Returns the handler for an actor whose messages a function makes of the requests.
-pub(crate) fn converting_actor<M: Send + 'static>(
+pub(crate) fn converting_actor<M: ractor::Message>(
     handle: &Handle<M>,
     to_message: impl Fn(InboundRequest) -> Result<M, CallError> + Send + Sync + 'static,
 ) -> Arc<dyn CallHandler> {
@@ -211,7 +211,7 @@ struct ActorCallHandler<M> {
     to_message: Box<dyn Fn(InboundRequest) -> Result<M, CallError> + Send + Sync>,
 }
 
-impl<M: Send + 'static> CallHandler for ActorCallHandler<M> {
+impl<M: ractor::Message> CallHandler for ActorCallHandler<M> {
     fn on_request(&self, request: InboundRequest) {
         let call = Arc::clone(&request.call);
         // User code runs here while the connection is read, and other requests wait for that.
@@ -528,7 +528,7 @@ impl ServiceRegistry {
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
     ) -> Result<ServiceRegistration, ServeError>
     where
-        M: Send + 'static,
+        M: ractor::Message,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {

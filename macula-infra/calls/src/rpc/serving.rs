@@ -88,7 +88,7 @@ impl Rpc {
         message: impl Fn(Q, ReplyTo<R>) -> M + Send + Sync + 'static,
     ) -> ProcedureBuilder<'_>
     where
-        M: Send + 'static,
+        M: ractor::Message,
         Q: DeserializeOwned + Send + 'static,
         R: Serialize + Send + 'static,
     {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
-use macula_core::supervision::Worker;
+use macula_core::supervision::{LocalMessage, PlainActor, Worker, impl_actor};
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::task::JoinSet;
@@ -42,7 +42,11 @@ pub(crate) struct State {
     rounds: JoinSet<()>,
 }
 
-impl Actor for Bootstrap {
+impl LocalMessage for RoundEnded {}
+
+impl_actor!(Bootstrap);
+
+impl PlainActor for Bootstrap {
     type Msg = RoundEnded;
     type State = State;
     type Arguments = (BootstrapParts, SeededRng);

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use macula_core::supervision::{ChildSpec, Restart, Shutdown, Worker};
+use macula_core::supervision::{
+    ChildSpec, LocalMessage, PlainActor, Restart, Shutdown, Worker, impl_actor,
+};
 use macula_infra_transport::{CloseCode, Closed};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -66,7 +68,11 @@ impl Drop for ConnectionActorState {
     }
 }
 
-impl Actor for LinkActor {
+impl LocalMessage for ReadLoopEnded {}
+
+impl_actor!(LinkActor);
+
+impl PlainActor for LinkActor {
     type Msg = ReadLoopEnded;
     type State = ConnectionActorState;
     type Arguments = Arguments;

@@ -6,8 +6,10 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use macula_core::hlc::ReplicaTimestamp;
 use macula_core::path::InvalidId;
-use macula_core::supervision::{Mailbox, WhileRestarting, Worker};
-use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
+use macula_core::supervision::{
+    LocalMessage, Mailbox, PlainActor, WhileRestarting, Worker, impl_actor,
+};
+use ractor::{ActorProcessingErr, ActorRef, RpcReplyPort};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::error::Error;
@@ -69,7 +71,11 @@ pub(super) struct RegisterServer {
     pending: Arc<Semaphore>,
 }
 
-impl Actor for RegisterServer {
+impl LocalMessage for Message {}
+
+impl_actor!(RegisterServer);
+
+impl PlainActor for RegisterServer {
     type Msg = Message;
     type State = ();
     type Arguments = ();

@@ -6,10 +6,11 @@ use std::time::Duration;
 use macula_core::backoff::exponential_delay;
 use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::supervision::{
-    AdminError, ChildKey, ChildSpec, Handle, Shutdown, StartedChild, Worker,
+    AdminError, ChildKey, ChildSpec, Handle, LocalMessage, PlainActor, Shutdown, StartedChild,
+    Worker, impl_actor,
 };
 use macula_core::wire;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
@@ -48,7 +49,11 @@ struct EntityActorState {
     is_admitted: bool,
 }
 
-impl Actor for EntityActor {
+impl LocalMessage for Box<EntityTurn> {}
+
+impl_actor!(EntityActor);
+
+impl PlainActor for EntityActor {
     type Msg = Box<EntityTurn>;
     type State = EntityActorState;
     type Arguments = ();

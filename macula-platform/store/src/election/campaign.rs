@@ -33,7 +33,7 @@ impl Elections {
     /// # Panics
     ///
     /// If called outside of a runtime.
-    pub fn campaign_for<M: Send + 'static>(
+    pub fn campaign_for<M: ractor::Message>(
         &self,
         name: &str,
         options: Options,
@@ -46,7 +46,7 @@ impl Elections {
     }
 }
 
-async fn forward<M: Send + 'static>(
+async fn forward<M: ractor::Message>(
     mut candidacy: Candidacy,
     actor: Handle<M>,
     message: impl Fn(Event) -> M + Send + Sync,
@@ -89,7 +89,7 @@ async fn forward<M: Send + 'static>(
 
 /// Puts an event into the mailbox of one incarnation, once there is capacity. Returns false if the
 /// incarnation has ended by then.
-async fn deliver<M: Send + 'static>(
+async fn deliver<M: ractor::Message>(
     actor: &Handle<M>,
     incarnation: u64,
     event: Event,

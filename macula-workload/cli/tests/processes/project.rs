@@ -233,7 +233,7 @@ fn build_records_url_and_commit_of_cargo_install_git() {
 /// The target folder and the profiles of this workspace spare a part of the compilation.
 #[needs(slow_tier)]
 #[test]
-fn generated_project_compiles_and_names_unsupported_feature_of_ractor() {
+fn generated_project_compiles_also_with_async_trait_of_ractor() {
     let project = Project::locked("words");
     let manifest = include_str!("../../../../Cargo.toml");
     let profiles = manifest.find("[profile.").and_then(|at| manifest.get(at..)).unwrap();
@@ -243,10 +243,7 @@ fn generated_project_compiles_and_names_unsupported_feature_of_ractor() {
     // Cargo sets this variable for the test, and another value would rebuild the QUIC library.
     cargo.env_remove("OUT_DIR").env("CARGO_TARGET_DIR", target);
     run(cargo.args(["--tests", "--config", "profiles.toml"]));
-    // The other unsupported feature, `async-trait`, cannot be resolved offline.
-    let ractor = "[dependencies.ractor]\nversion = '0.16'\nfeatures = ['cluster']";
+    let ractor = "[dependencies.ractor]\nversion = '0.16'\nfeatures = ['async-trait']";
     std::fs::write(project.0.join("Cargo.toml"), project.read("Cargo.toml") + ractor).unwrap();
-    let errors = text(&cargo.output().unwrap().stderr);
-    let first = errors.split("\nerror").nth(1).unwrap_or_default();
-    assert!(first.contains("ractor's feature `cluster`"), "{errors}");
+    run(&mut cargo);
 }

@@ -8,9 +8,9 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_core::path::InvalidId;
-use macula_core::supervision::{ChildSpec, Worker};
+use macula_core::supervision::{ChildSpec, PlainActor, Worker, impl_actor};
 use macula_infra::access::AuthorizerInternals as _;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 use serde_json::{Map, Value};
 use tokio::io::{
     AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWriteExt as _, BufReader,
@@ -86,7 +86,9 @@ impl Drop for State {
     }
 }
 
-impl Actor for AdminSocket {
+impl_actor!(AdminSocket);
+
+impl PlainActor for AdminSocket {
     type Msg = ();
     type State = State;
     type Arguments = ();

@@ -39,9 +39,9 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use macula_core::path::InvalidId;
-use macula_core::supervision::{Backoff, ChildSpec, Worker};
+use macula_core::supervision::{Backoff, ChildSpec, LocalMessage, PlainActor, Worker, impl_actor};
 use macula_infra::transport::tls::TcpAcceptor;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{ActorProcessingErr, ActorRef};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -153,7 +153,11 @@ impl Drop for State {
     }
 }
 
-impl Actor for HttpServer {
+impl LocalMessage for AdminEndpointStopped {}
+
+impl_actor!(HttpServer);
+
+impl PlainActor for HttpServer {
     type Msg = AdminEndpointStopped;
     type State = State;
     type Arguments = AdminEndpointParts;

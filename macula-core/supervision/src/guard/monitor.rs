@@ -143,7 +143,7 @@ impl PlainActor for StopReasonMonitorActor {
         match (exit, outcome) {
             // The reason of a worker's failure is recorded where it happens.
             (Some(AwaitedExit::Worker(end, context)), text) => {
-                end.record_text(text.unwrap_or_default(), context)
+                end.record_text(text.unwrap_or_default(), context);
             }
             (Some(AwaitedExit::Nested(owner)), Err(error)) => {
                 if let Some(owner) = owner.upgrade() {

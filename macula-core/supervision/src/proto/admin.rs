@@ -586,9 +586,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let flags = PolicyValues::new(overrides, Some(path)).flags(self.flags, *flags);
         let mut inherited = flags.with_prefix("supervisor.");
         if !has_own_backoff && self.child_backoff.is_some() {
-            let backoff =
-                PolicyValues::new(overrides, child_path.as_ref().filter(|_| changes_inherited))
-                    .backoff(child.backoff(self.child_backoff), supervisor_backoff, Some(path));
+            let section = if changes_inherited { child_path.as_ref() } else { None };
+            let backoff = PolicyValues::new(overrides, section).backoff(
+                child.backoff(self.child_backoff),
+                supervisor_backoff,
+                Some(path),
+            );
             inherited.extend(backoff.with_prefix("supervisor."));
         }
         Some([own.into_vec(), inherited])

@@ -136,6 +136,9 @@ impl<P> SupervisorSettings<P> {
 
     /// Returns the path of a child that may have overrides.
     fn overridden_path(&self, overrides: &Overrides, id: Option<&ChildId>) -> Option<Path> {
-        id.filter(|_| !overrides.is_empty()).map(|id| self.path.join(id))
+        if overrides.is_empty() {
+            return None;
+        }
+        id.map(|id| self.path.join(id))
     }
 }

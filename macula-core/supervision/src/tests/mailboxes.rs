@@ -48,10 +48,10 @@ async fn check_accounting(mailbox: Mailbox, operations: &[Operation]) {
     for (number, operation) in (0..).zip(operations) {
         match (operation, worker.actor_ref()) {
             (Operation::Cast, _) => {
-                accepted += u64::from(worker.cast(Entry::Write(number)).is_ok())
+                accepted += u64::from(worker.cast(Entry::Write(number)).is_ok());
             }
             (Operation::CastToRef, Some(actor)) => {
-                accepted += u64::from(actor.cast(Entry::Write(number)).is_ok())
+                accepted += u64::from(actor.cast(Entry::Write(number)).is_ok());
             }
             (Operation::Fail, _) => accepted += u64::from(worker.cast(Entry::Fail).is_ok()),
             (Operation::Drain, Some(actor)) => drop(actor.drain()),

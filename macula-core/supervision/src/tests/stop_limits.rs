@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::{start, yield_until};
+use crate::clock::{Clock as _, TokioClock};
 use crate::proto::ChildState;
 use crate::{
     Availability, ExitReason, Restart, Shutdown, Supervisor, SupervisorInternals as _, Worker,
@@ -84,9 +85,9 @@ async fn slow_children_all_finish_and_delay_stop_by_limit_of_order_at_most() {
         let workers = (0..20).map(|number| stopper(number, SECOND * 4, &log));
         let root = start(workers.fold(supervisor, Supervisor::child)).await;
 
-        let began = Instant::now();
+        let began = TokioClock.now();
         root.stop().await;
-        assert_eq!(began.elapsed().as_secs(), seconds);
+        assert_eq!((TokioClock.now() - began).as_secs(), seconds);
         assert_eq!(log.lock().len(), 20);
     }
 }
@@ -98,12 +99,12 @@ async fn endless_own_stop_is_shown_and_killed_at_limit() {
         let (spec, handle) = worker.restart(Restart::Transient).shutdown(shutdown).split();
         let root = start(spec).await;
 
-        let began = Instant::now();
+        let began = TokioClock.now();
         handle.cast(()).unwrap();
         yield_until(|| handle.presence() != Availability::Up).await;
         assert_eq!(root.handle().which_child("w0").await.unwrap().state, ChildState::Stopping);
         assert_eq!(timeout(SECOND * 60, handle.wait_restarted(1)).await, Ok(Some(2)));
-        assert_eq!(began.elapsed().as_secs(), seconds);
+        assert_eq!((TokioClock.now() - began).as_secs(), seconds);
         assert_eq!(handle.wait_exit(1).await, Some(ExitReason::Killed));
         root.stop().await;
     }

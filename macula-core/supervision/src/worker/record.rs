@@ -576,7 +576,7 @@ impl<M: ractor::Message> WorkerRecord<M> {
         loop {
             match &error {
                 SendError::Full { .. } if overflow == Overflow::Wait => {
-                    self.wait_capacity(route).await
+                    self.wait_capacity(route).await;
                 }
                 // ractor keeps the messages to an actor that is still starting, and programs rely on that.
                 SendError::Unavailable { presence: Availability::Unborn, .. }

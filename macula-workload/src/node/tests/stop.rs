@@ -41,7 +41,7 @@ async fn shutdown_kills_the_tree_at_its_time_limit() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_stops_workers_in_reverse_order_and_in_time() {
     let node = node_with("").await;
-    let (sender, ended) = std::sync::mpsc::channel();
+    let (sender, ended) = std::sync::mpsc::sync_channel(64);
     for number in 0..20_u32 {
         let sender = sender.clone();
         let worker = Worker::unnamed(|| (Hanging, false));

@@ -500,10 +500,6 @@ impl<M: ractor::Message> WorkerRecord<M> {
     pub(super) fn try_send(&self, message: M, route: &mut SendRoute) -> Result<(), SendError<M>> {
         let mut locked = self.state.lock();
         let state = &mut *locked;
-        let actor = match &state.cell {
-            Some(actor) if state.accepts(route) => actor,
-            _ => return self.stash(state, message, route),
-        };
 
         // The count of taken messages only grows, so an old value can only make the mailbox look
         // fuller. The actor's cache line is read only in that case.
@@ -512,11 +508,19 @@ impl<M: ractor::Message> WorkerRecord<M> {
             state.taken_seen = self.counts.taken.load(Ordering::SeqCst);
         }
         let is_full = state.waiting(state.taken_seen) >= capacity;
+
+        // ractor's send checks the actor's status. A second look would cost a cache line that the actor writes.
+        let uses_queue = state.uses_queue || matches!(route, SendRoute::WithReceipt(_));
+        let is_plain_send = !is_full && !uses_queue && state.status.presence == Availability::Up;
+        let actor = match &state.cell {
+            Some(actor) if is_plain_send || state.accepts(route) => actor,
+            _ => return self.stash(state, message, route),
+        };
         if is_full && overflow != Overflow::DropOldest {
             return Err(state.refuse_as_full(message, capacity));
         }
 
-        if state.uses_queue || matches!(route, SendRoute::WithReceipt(_)) {
+        if uses_queue {
             let displaced = if is_full { state.queue.remove_oldest() } else { None };
             let queued = state.accept(message, route);
             state.queue.push(queued);

@@ -244,9 +244,14 @@ impl ExitGuard {
         self.linked.lock().note_started(cell, actor);
 
         if actor.try_get_supervisor().as_ref() == Some(cell) {
-            for nested in links::with_descendants(actor.get_children()) {
-                monitor.watch_linked(nested, &self.end);
-            }
+            self.watch_below(actor, monitor);
+        }
+    }
+
+    /// Watches the actors below a linked one for failures.
+    pub(super) fn watch_below(&self, linked: &ActorCell, monitor: &StopReasonMonitor) {
+        for nested in links::with_descendants(linked.get_children()) {
+            monitor.watch_linked(nested, &self.end);
         }
     }
 

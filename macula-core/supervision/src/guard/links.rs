@@ -166,7 +166,8 @@ pub(super) async fn wait_for_end(path: &Path, actors: Vec<ActorCell>) {
         tracing::warn!(
             %path,
             linked = ?left.first(),
-            "a linked actor outlives its owner, and may still hold names or ports that the next incarnation needs"
+            "killing a linked actor that outlives its owner, and may still hold names or ports that the next incarnation needs"
         );
+        left.iter().for_each(ActorCell::kill);
     }
 }

@@ -168,4 +168,5 @@ async fn restart_waits_only_for_limited_time_for_draining_linked_actor() {
     owner.cast(Order::Stop).unwrap();
     assert_eq!(owner.wait_exit(1).await, Some(ExitReason::Normal));
     assert_eq!(TokioClock.now() - began, KILL_GRACE);
+    linked.wait(Some(KILL_GRACE)).await.unwrap();
 }

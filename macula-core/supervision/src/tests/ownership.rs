@@ -291,3 +291,17 @@ async fn linked_actor_gets_time_after_owner_has_used_its_own() {
     root.stop().await;
     assert_eq!(ledger.written().len(), 270);
 }
+
+#[tokio::test(start_paused = true)]
+async fn failure_below_adopted_actor_is_exit_reason_of_worker() {
+    let spawn = || async {
+        let ledger = Ledger::default();
+        let (actor, _task) = ractor::Actor::spawn(None, ledger.clone(), ()).await?;
+        ledger.link(&actor, 1).await.cast(Entry::Fail).unwrap();
+        Ok::<_, ractor::SpawnErr>(actor)
+    };
+    let (spec, worker) = crate::Worker::adopt("adopted", spawn).unwrap().split();
+    let _root = start(spec).await;
+    let reason = worker.wait_exit(1).await.unwrap();
+    assert!(reason.to_string().contains(CAUSE), "{reason}");
+}

@@ -363,6 +363,10 @@ impl<A: Actor> PlainActor for Supervised<A> {
         let state = self.run(self.actor.pre_start(myself, arguments), None).await?;
 
         self.guard.note_links();
+        // ractor reports no start of an actor that was linked while it ran, such as an adopted one.
+        for child in waker.actor.get_children() {
+            self.guard.watch_below(&child, &self.stop_reasons);
+        }
         self.guard.end.mark_started();
         self.record.open(waker.clone(), self.incarnation);
         Ok(GuardedState {
@@ -476,7 +480,8 @@ impl<A: Actor> PlainActor for Supervised<A> {
         }
 
         let code = self.run(self.actor.post_stop(myself, &mut guarded.state), None);
-        within_stop_limit(&self.record.position, self.incarnation, code).await?;
+        // With ractor's feature `async-trait`, the compiler sees that the future is `Send` only if it is boxed.
+        within_stop_limit(&self.record.position, self.incarnation, code.boxed()).await?;
         self.guard.note_links();
 
         // The linked actors come last, because `post_stop` may give them work.

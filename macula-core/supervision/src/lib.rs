@@ -250,9 +250,9 @@ pub use supervisor::{
     Init, Observer, RunningTree, StartedChild, Supervisor, SupervisorHandle, TreeNode,
 };
 pub use task::{Task, TaskStream, TaskSupervisor, Tasks};
-pub use worker::{
-    ActorCallError, AdoptedActor, Handle, RunTask, Start, TaskWorker, ThreadLocalWorker, Worker,
-};
+pub use worker::adopted::AdoptedActor;
+pub use worker::thread_local::ThreadLocalWorker;
+pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
 
 // For the other tiers.
 #[doc(hidden)]

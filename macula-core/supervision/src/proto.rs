@@ -46,7 +46,6 @@ use super::policy::{Backoff, Restart, Shutdown, Strategy, SupervisorFlags};
 use child::{Child, OwnStop, ProbedHandler, StartCause, State};
 use restart_intensity::RestartWindow;
 use sequences::{DeferredExit, RestartSequence};
-use stops::StopOrder;
 use timer::{ChildDeadline, Timers};
 
 pub(crate) use child::START_SLOW;
@@ -128,6 +127,17 @@ pub struct SupervisorMachine<P> {
     timers: Timers,
     outputs: VecDeque<Output<P>>,
     entropy: SeededRng,
+}
+
+/// Order in which a dynamic supervisor stops its children.
+#[derive(Debug, Default)]
+struct StopOrder {
+    /// Time from the begin of the shutdown for which the order holds. `None`: all children stop together.
+    limit: Option<Duration>,
+    /// Children that may still be live, in the order of their first starts. Empty unless the order holds.
+    remaining: Vec<ChildKey>,
+    /// Number of children that were still waiting for their turn at the limit, until it is reported.
+    overdue: usize,
 }
 
 impl<P: Clone + Debug> SupervisorMachine<P> {

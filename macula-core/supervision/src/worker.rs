@@ -2,7 +2,7 @@
 
 mod activity;
 mod actor;
-mod adopted;
+pub(crate) mod adopted;
 pub mod background;
 mod handle;
 mod options;
@@ -12,7 +12,7 @@ mod record;
 mod sent;
 mod stable;
 mod task;
-mod thread_local;
+pub(crate) mod thread_local;
 mod variant;
 mod watch;
 
@@ -41,12 +41,10 @@ use actor::{MessageDelivery, Supervised};
 use options::MessageOptions;
 use variant::VariantNames;
 
-pub use adopted::AdoptedActor;
 pub use handle::{ActorCallError, Handle, HandleInternals};
 pub(crate) use record::WorkerRecord;
 pub(crate) use task::{JobLiveness, work_of};
 pub use task::{RunTask, TaskWorker};
-pub use thread_local::ThreadLocalWorker;
 pub use watch::{catch_panic, watched};
 
 /// Back-off of a worker that retries its first start, and sets none.

@@ -17,6 +17,8 @@ struct Paths {
     all: BTreeSet<String>,
     /// Paths of `use` items, by the name that each brings into scope.
     imported: BTreeMap<String, String>,
+    /// Paths of the macros that the file exports. Rust puts those at the root of the crate.
+    macros: BTreeSet<String>,
 }
 
 /// Returns the crates by their folders. Their tests are left out.
@@ -66,6 +68,10 @@ impl Crate {
     fn definition(&self, path: &str) -> Option<String> {
         let (mut path, mut seen) = (path.to_owned(), BTreeSet::new());
         while seen.insert(path.clone()) {
+            if let Some((module, _)) = self.0.iter().find(|(_, paths)| paths.macros.contains(&path))
+            {
+                return Some(module.clone());
+            }
             let (mut module, mut names) = (path.as_str(), Vec::new());
             while !self.0.contains_key(module) {
                 let (parent, name) = module.rsplit_once("::")?;
@@ -88,6 +94,9 @@ impl Paths {
         // A visibility such as `pub(in crate::transport)` is not an import.
         let code = code.replace("(in crate::", "(in ");
         let mut paths = Self::default();
+        for definition in code.split("#[macro_export]\nmacro_rules! ").skip(1) {
+            paths.macros.extend(definition.split(' ').next().map(|name| format!("crate::{name}")));
+        }
         for statement in code.split(';') {
             let item = statement.rsplit_once("use ").filter(|(before, _)| {
                 let line = before.rsplit('\n').next().unwrap_or_default().trim();
@@ -96,7 +105,11 @@ impl Paths {
             let (before, tree) = item.unwrap_or((statement, ""));
             for path in expand(tree) {
                 let (path, alias) = path.split_once(" as ").unwrap_or((&path, ""));
-                let Some(path) = absolute(module, path, &code) else { continue };
+                let Some(path) = absolute(module, path, &code) else {
+                    // A re-exported crate, as in `pub use ractor`, has no definition here.
+                    paths.imported.insert(path.to_owned(), path.to_owned());
+                    continue;
+                };
                 let name = path.rsplit("::").next().filter(|_| alias.is_empty()).unwrap_or(alias);
                 paths.imported.insert(name.to_owned(), path.clone());
                 paths.all.insert(path);

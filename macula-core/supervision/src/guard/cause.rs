@@ -70,6 +70,11 @@ impl StopContext {
             return if own.is_normal() && self.is_requested { ExitReason::Shutdown } else { own };
         };
 
+        // The proxy of an adopted actor stops with that actor's own text.
+        if failure.reason == own {
+            return own;
+        }
+
         let linked = format!("linked actor {} failed", failure.actor);
         let mut causes = match failure.reason {
             ExitReason::Error { message, causes } => [vec![message], causes].concat(),

@@ -17,17 +17,6 @@ pub(super) const ORDERED_MAX: usize = 1_000;
 /// Time in which a child without a `shutdown` limit may finish its accepted work.
 const UNLIMITED_FINISH_TIME: Duration = Duration::from_secs(60);
 
-/// Order in which a dynamic supervisor stops its children.
-#[derive(Debug, Default)]
-pub(super) struct StopOrder {
-    /// Time from the begin of the shutdown for which the order holds. `None`: all children stop together.
-    limit: Option<Duration>,
-    /// Children that may still be live, in the order of their first starts. Empty unless the order holds.
-    remaining: Vec<ChildKey>,
-    /// Number of children that were still waiting for their turn at the limit, until it is reported.
-    overdue: usize,
-}
-
 /// The shutdown of a dynamic supervisor.
 impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Makes a later shutdown stop the children in reverse order. Those that are left after `limit` stop together.

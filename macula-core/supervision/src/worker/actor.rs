@@ -29,9 +29,9 @@ use crate::record::ChildRecord;
 use crate::wake_up::{ActorWaker, WakeUpSources};
 
 use super::own_stop::within_stop_limit;
-use super::queue::{QueueStep, QueuedMessage};
+use super::queue::{MailboxEntry, QueueStep};
 use super::record::WorkerRecord;
-use super::sent::{ExpectedMessages, MessageOrigin};
+use super::sent::{ExpectedMessages, MailboxSender};
 use super::variant::describe;
 use super::watch::catch_panic;
 
@@ -229,10 +229,10 @@ impl<A: Actor> Supervised<A> {
     async fn handle_queued(
         &self,
         myself: ActorRef<A::Msg>,
-        queued: QueuedMessage<A::Msg>,
+        queued: MailboxEntry<A::Msg>,
         state: &mut A::State,
     ) -> Result<(), ActorProcessingErr> {
-        let QueuedMessage { message, span, receipt, .. } = queued;
+        let MailboxEntry { message, span, receipt, .. } = queued;
         let variant = self.note_message(&message);
         let code = self.run(self.actor.handle(myself, message, state), Some(variant));
         self.record.wake_sender();
@@ -251,7 +251,7 @@ impl<A: Actor> Supervised<A> {
     fn step(
         &self,
         guarded: &mut GuardedState<A>,
-    ) -> Result<Option<QueuedMessage<A::Msg>>, ExitReason> {
+    ) -> Result<Option<MailboxEntry<A::Msg>>, ExitReason> {
         let step = self.record.step();
         let is_collecting = matches!(step, QueueStep::Collect);
         self.delivery.is_collecting.store(is_collecting, Ordering::Relaxed);
@@ -262,7 +262,7 @@ impl<A: Actor> Supervised<A> {
                 let message =
                     self.record.options.stop_message.as_ref().map(catch_panic).transpose()?;
                 return Ok(
-                    message.map(|message| QueuedMessage::new(message, MessageOrigin::ActorRef))
+                    message.map(|message| MailboxEntry::new(message, MailboxSender::ActorRef))
                 );
             }
             QueueStep::Collect | QueueStep::Idle => {}

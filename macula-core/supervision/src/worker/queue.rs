@@ -20,22 +20,22 @@ use tracing::Span;
 use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::wake_up::{ActorWaker, EmptyCheck};
 
-use super::sent::MessageOrigin;
+use super::sent::MailboxSender;
 
 /// Maximum number of collections in a stop that find only messages which the actor may have caused itself. An actor that
 /// keeps sending to itself would otherwise use the whole time of each stop.
 const STOP_ROUNDS_MAX: u32 = 128;
 
-pub(super) struct QueuedMessage<M> {
+pub(super) struct MailboxEntry<M> {
     pub(super) message: M,
-    pub(super) origin: MessageOrigin,
+    pub(super) origin: MailboxSender,
     pub(super) span: Span,
     /// Channel that gets a value when the handler has succeeded.
     pub(super) receipt: Option<oneshot::Sender<()>>,
 }
 
-impl<M> QueuedMessage<M> {
-    pub(super) fn new(message: M, origin: MessageOrigin) -> Self {
+impl<M> MailboxEntry<M> {
+    pub(super) fn new(message: M, origin: MailboxSender) -> Self {
         Self { message, origin, span: Span::current(), receipt: None }
     }
 }
@@ -43,7 +43,7 @@ impl<M> QueuedMessage<M> {
 /// Action of the actor after a wake-up.
 pub(super) enum QueueStep<M> {
     /// Handle a message, and then call [`WorkerQueue::end_handler`].
-    Handle(QueuedMessage<M>),
+    Handle(MailboxEntry<M>),
     /// Pass each message to [`WorkerQueue::collect`], until the next wake-up.
     Collect,
     /// Handle messages as they arrive.
@@ -81,8 +81,8 @@ pub(super) struct PendingSenders {
 }
 
 pub(super) struct WorkerQueue<M> {
-    collected: VecDeque<QueuedMessage<M>>,
-    incoming: VecDeque<QueuedMessage<M>>,
+    collected: VecDeque<MailboxEntry<M>>,
+    incoming: VecDeque<MailboxEntry<M>>,
     /// Number of messages in both lists that use the capacity.
     used: usize,
     /// `None` until the actor has started.
@@ -179,14 +179,14 @@ impl<M> WorkerQueue<M> {
     }
 
     /// Adds a message that was sent to this queue.
-    pub(super) fn push(&mut self, queued: QueuedMessage<M>) {
+    pub(super) fn push(&mut self, queued: MailboxEntry<M>) {
         self.used += usize::from(queued.origin.uses_capacity());
         self.incoming.push_back(queued);
         self.wake();
     }
 
     /// Adds a message from ractor's mailbox.
-    pub(super) fn collect(&mut self, queued: QueuedMessage<M>) {
+    pub(super) fn collect(&mut self, queued: MailboxEntry<M>) {
         self.used += usize::from(queued.origin.uses_capacity());
         self.collected.push_back(queued);
         self.note_input();
@@ -200,7 +200,7 @@ impl<M> WorkerQueue<M> {
     }
 
     /// Removes the oldest message of a handle.
-    pub(super) fn remove_oldest(&mut self) -> Option<QueuedMessage<M>> {
+    pub(super) fn remove_oldest(&mut self) -> Option<MailboxEntry<M>> {
         let oldest = [&mut self.collected, &mut self.incoming].into_iter().find_map(|list| {
             let position = list.iter().position(|queued| queued.origin.uses_capacity())?;
             list.remove(position)
@@ -210,7 +210,7 @@ impl<M> WorkerQueue<M> {
     }
 
     /// Removes the next message, without regard to ractor's mailbox.
-    pub(super) fn pop(&mut self) -> Option<QueuedMessage<M>> {
+    pub(super) fn pop(&mut self) -> Option<MailboxEntry<M>> {
         let next = self.collected.pop_front().or_else(|| self.incoming.pop_front())?;
         self.used -= usize::from(next.origin.uses_capacity());
         Some(next)
@@ -287,7 +287,7 @@ impl<M> WorkerQueue<M> {
     fn step_of_stop(&mut self) -> Option<QueueStep<M>> {
         let is_empty = self.len() == 0;
         let has_handle_messages =
-            self.collected.iter().any(|queued| queued.origin == MessageOrigin::Handle);
+            self.collected.iter().any(|queued| queued.origin == MailboxSender::Handle);
         let stop = self.stop.as_mut()?;
 
         // The first round has the messages to the `ActorRef` that are older than the stop.

@@ -32,8 +32,8 @@ use crate::wake_up::ActorWaker;
 
 use super::activity::WorkerActivity;
 use super::options::MessageOptions;
-use super::queue::{PendingSenders, QueueStep, QueuedMessage, WorkerQueue};
-use super::sent::{ExpectedMessages, MessageOrigin, Recount, SentMessages};
+use super::queue::{MailboxEntry, PendingSenders, QueueStep, WorkerQueue};
+use super::sent::{ExpectedMessages, MailboxSender, Recount, SentMessages};
 
 /// Way by which a message comes to the mailbox.
 pub(super) enum SendRoute {
@@ -63,7 +63,7 @@ struct WorkerRecordState<M> {
     taken_seen: u64,
     recount: Recount,
     queue: WorkerQueue<M>,
-    stash: VecDeque<QueuedMessage<M>>,
+    stash: VecDeque<MailboxEntry<M>>,
     /// Actors behind the stable references.
     references: Vec<ActorCell>,
     /// True once the log has a line about a single dropped message, since the last start.
@@ -118,9 +118,9 @@ impl<M> WorkerRecordState<M> {
         SendError::Full { message, capacity }
     }
 
-    fn accept(&mut self, message: M, route: &mut SendRoute) -> QueuedMessage<M> {
+    fn accept(&mut self, message: M, route: &mut SendRoute) -> MailboxEntry<M> {
         self.stats.accepted += 1;
-        let mut queued = QueuedMessage::new(message, MessageOrigin::Handle);
+        let mut queued = MailboxEntry::new(message, MailboxSender::Handle);
         if let SendRoute::WithReceipt(receipt) = route {
             queued.receipt = receipt.take();
         }
@@ -342,7 +342,7 @@ impl<M> WorkerRecord<M> {
         if expected.batch.is_empty() {
             std::mem::swap(&mut expected.batch, &mut self.state.lock().sent);
         }
-        if expected.remove(message) == MessageOrigin::Handle {
+        if expected.remove(message) == MailboxSender::Handle {
             self.counts.taken.fetch_add(1, Ordering::SeqCst);
             self.wake_sender();
         }
@@ -366,11 +366,11 @@ impl<M> WorkerRecord<M> {
         }
 
         let origin = expected.remove(&message);
-        if origin == MessageOrigin::Handle {
+        if origin == MailboxSender::Handle {
             self.counts.taken.fetch_add(1, Ordering::SeqCst);
         }
-        state.recount.was_needed |= origin == MessageOrigin::Ambiguous;
-        state.queue.collect(QueuedMessage::new(message, origin));
+        state.recount.was_needed |= origin == MailboxSender::Ambiguous;
+        state.queue.collect(MailboxEntry::new(message, origin));
     }
 
     /// Sends the item of a sequence, past the capacity. The channel gets a value when its handler has succeeded.
@@ -378,8 +378,8 @@ impl<M> WorkerRecord<M> {
         let (receipt, handled) = oneshot::channel();
         let mut state = self.state.lock();
         if state.open_incarnation.is_some() {
-            let queued = QueuedMessage::new(message, MessageOrigin::Sequence);
-            state.queue.push(QueuedMessage { receipt: Some(receipt), ..queued });
+            let queued = MailboxEntry::new(message, MailboxSender::Sequence);
+            state.queue.push(MailboxEntry { receipt: Some(receipt), ..queued });
         } else {
             drop(state);
             self.discard_one(message, DeadLetterReason::Ended);
@@ -471,7 +471,7 @@ impl<M> WorkerRecord<M> {
     fn discard_rest(
         &self,
         mut state: MutexGuard<'_, WorkerRecordState<M>>,
-        dead: VecDeque<QueuedMessage<M>>,
+        dead: VecDeque<MailboxEntry<M>>,
         lost: u64,
     ) {
         let count = dead.len() as u64 + lost;
@@ -694,7 +694,7 @@ impl<M: ractor::Message> ChildRecord for WorkerRecord<M> {
         // Only messages of handles are stashed. The others, such as timers, are meant for this incarnation.
         let mut queue = std::mem::replace(&mut state.queue, WorkerQueue::new());
         let (mut kept, mut dead): (VecDeque<_>, VecDeque<_>) = std::iter::from_fn(|| queue.pop())
-            .partition(|queued| queued.origin == MessageOrigin::Handle);
+            .partition(|queued| queued.origin == MailboxSender::Handle);
         kept.append(&mut state.stash);
         let kept_len = state.stash_capacity().unwrap_or(0).min(kept.len());
         dead.extend(kept.drain(kept_len..));

@@ -21,7 +21,7 @@ const SKIPPED_MAX: u32 = 32;
 
 /// Sender of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum MessageOrigin {
+pub(super) enum MailboxSender {
     Handle,
     /// A handle or an `ActorRef`: the message is not listed, but handles send its variant too.
     Ambiguous,
@@ -29,7 +29,7 @@ pub(super) enum MessageOrigin {
     Sequence,
 }
 
-impl MessageOrigin {
+impl MailboxSender {
     pub(super) const fn uses_capacity(self) -> bool {
         matches!(self, Self::Handle | Self::Ambiguous)
     }
@@ -74,11 +74,11 @@ impl<M> ExpectedMessages<M> {
     }
 
     /// Removes a message that the actor has taken, if it is listed, and returns its sender.
-    pub(super) fn remove(&mut self, message: &M) -> MessageOrigin {
+    pub(super) fn remove(&mut self, message: &M) -> MailboxSender {
         let variant = discriminant(message);
         let Some(oldest) = self.batch.0.front_mut().filter(|run| run.variant == variant) else {
             let is_shared = self.variants.contains(&variant);
-            return if is_shared { MessageOrigin::Ambiguous } else { MessageOrigin::ActorRef };
+            return if is_shared { MailboxSender::Ambiguous } else { MailboxSender::ActorRef };
         };
 
         oldest.len -= 1;
@@ -88,7 +88,7 @@ impl<M> ExpectedMessages<M> {
                 self.variants.push(variant);
             }
         }
-        MessageOrigin::Handle
+        MailboxSender::Handle
     }
 }
 

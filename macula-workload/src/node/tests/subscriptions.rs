@@ -240,7 +240,7 @@ async fn group_subscription_ends_with_given_up_worker_and_loses_nothing_at_reviv
         until(async || handle.presence() == Availability::Down).await;
         until(async || cook.node.pubsub().subscriptions() == 0).await;
 
-        cook.node.workload().restart_child(cook_id()).await.unwrap();
+        cook.node.workload().restart_running(cook_id()).await.unwrap();
         cook.subscribe(&handle).await;
         cook.assert_all_handled().await;
     }

@@ -94,6 +94,12 @@ async fn client(
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum StormFaults {
+    Random,
+    IsolatedHost,
+}
+
 struct EntityStorm {
     cluster: AccountCluster,
     rng: SeededRng,
@@ -117,6 +123,27 @@ impl EntityStorm {
         self.cluster.setup.version = self.rng.gen_range(2).to_string();
         let number = self.cluster.add_host().await;
         self.add_clients(number, &self.cluster.hosts[&number].runtime.clone());
+    }
+
+    /// Cuts a host off for longer than its lease, while its own clients keep reading. Random faults seldom do that.
+    async fn isolate_reading_host(&mut self) {
+        let victim = pick(&mut self.rng, self.cluster.hosts.keys().copied());
+        let runtime = &self.cluster.hosts[&victim].runtime;
+        let mut readers = JoinSet::new();
+        for _ in 0..16 {
+            readers.spawn(client(
+                runtime.clone(),
+                Arc::clone(&self.history),
+                self.rng.split(),
+                true,
+            ));
+        }
+        self.clients.insert(victim, readers);
+
+        let lease = Config::default().lease_ttl;
+        sleep(lease).await;
+        self.cluster.world.cut(victim);
+        sleep(lease * 4).await;
     }
 
     async fn strike_host(&mut self) {
@@ -227,7 +254,7 @@ fn check_effects(
 }
 
 /// Runs a world, and returns the number of calls that have succeeded.
-async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
+async fn run(seed: u64, faults: StormFaults, bug: Option<EntityDefect>) -> Result<usize, String> {
     let mut rng = SeededRng::from_seed(seed);
     let idle = Duration::from_millis(if rng.gen_bool(0.5) { 150 } else { 60_000 });
     let config = Config {
@@ -256,8 +283,11 @@ async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
     for _ in 0..3 {
         storm.add_host().await;
     }
+    if faults == StormFaults::IsolatedHost {
+        storm.isolate_reading_host().await;
+    }
     let until = TokioClock.now() + FAULTS_LAST;
-    while TokioClock.now() < until {
+    while faults == StormFaults::Random && TokioClock.now() < until {
         sleep(millis(&mut storm.rng, 1_200)).await;
         if storm.cluster.strike(&mut storm.rng, &mut storm.background).await {
             storm.strike_host().await;
@@ -295,19 +325,20 @@ async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
     }
 }
 
-fn world(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
+fn world(seed: u64, faults: StormFaults, bug: Option<EntityDefect>) -> Result<usize, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .unwrap();
-    runtime.block_on(Box::pin(run(seed, bug))).map_err(|why| format!("seed {seed}: {why}"))
+    runtime.block_on(Box::pin(run(seed, faults, bug))).map_err(|why| format!("seed {seed}: {why}"))
 }
 
 #[needs(slow_tier)]
 #[test]
 fn entity_histories_are_linearizable_under_faults() {
-    let results: Vec<_> = macula_core::sim::seeds(SEEDS).map(|seed| world(seed, None)).collect();
+    let results: Vec<_> =
+        macula_core::sim::seeds(SEEDS).map(|seed| world(seed, StormFaults::Random, None)).collect();
     let wrong: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
     assert!(wrong.is_empty(), "{wrong:#?}; MACULA_SEED replays one of them");
     let calls = results.iter().flatten().sum::<usize>() / results.len();
@@ -317,7 +348,7 @@ fn entity_histories_are_linearizable_under_faults() {
 
 /// Checks that one of the first worlds shows a bug.
 fn finds(bug: EntityDefect) {
-    let found = (0..60).find_map(|seed| world(seed, Some(bug)).err());
+    let found = (0..60).find_map(|seed| world(seed, StormFaults::Random, Some(bug)).err());
     println!("{bug:?}: {:.200}", found.unwrap_or_else(|| panic!("{bug:?} is not found")));
 }
 
@@ -330,7 +361,9 @@ fn entity_worlds_detect_reply_before_commit() {
 #[needs(slow_tier)]
 #[test]
 fn entity_worlds_detect_owner_beyond_its_lease() {
-    finds(EntityDefect::IgnoresLease);
+    let isolated = |seed, bug| world(seed, StormFaults::IsolatedHost, bug);
+    let found = (0..60).find(|&seed| isolated(seed, Some(EntityDefect::IgnoresLease)).is_err());
+    isolated(found.expect("the bug is not found"), None).unwrap();
 }
 
 #[needs(slow_tier)]

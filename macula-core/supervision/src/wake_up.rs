@@ -1,6 +1,6 @@
 //! Wake-ups, which make an actor run without a message of its own type.
 //!
-//! This list has all that the mailbox of a worker assumes about ractor. `tests/assumptions.rs` has a test for each
+//! The mailbox of a worker makes four assumptions about ractor. `tests/assumptions.rs` has a test for each
 //! point, and the manifest limits the version.
 //!
 //! 1. `notify_supervisor` gives an event to the monitors of an actor before it returns.

@@ -263,7 +263,7 @@ fn parse_while_restarting(entry: &ConfigEntry<'_>) -> Result<WhileRestarting, Er
     }
 
     let table = entry.as_table(expected)?;
-    let only = table.iter().next().filter(|_| table.len() == 1);
+    let only = if table.len() == 1 { table.iter().next() } else { None };
     let (key, value) = only.ok_or_else(|| entry.wrong(expected))?;
     let inner = ConfigEntry { text: entry.text, key, value };
     match inner.name() {

@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn rate_is_growth_since_last_response_unless_count_has_fallen() {
-        let (mut table, start) = (LoadTable::default(), TokioClock.now());
+        let mut table = LoadTable::default();
+        let start = TokioClock.now();
         for (second, messages, expected) in [(0, 10, "4"), (2, 11, "0.5"), (3, 1, "4")] {
             let load = json!({
                 "mailbox_len": 0, "mailbox_capacity": 8, "messages": messages, "messages_per_s": 4.0,

@@ -226,7 +226,8 @@ mod tests {
         children[29]["load"] = json!({
             "mailbox_len": 7, "mailbox_capacity": 16, "messages": 1, "messages_per_s": 0.0, "busy_ms": 2_500,
         });
-        let (response, mut loads) = (node("a", &children), LoadTable::default());
+        let response = node("a", &children);
+        let mut loads = LoadTable::default();
         loads.update(&response, TokioClock.now());
         let tree: TreeNode = serde_json::from_value(response).unwrap();
         let text = AnsiStyle::new(Color::Never).tree_with_loads(&tree, &loads, false);

@@ -4,7 +4,7 @@
 //! handler, so such a source puts a [`ForwardReceipt`] into the item. The item counts as handled when the receipt is
 //! dropped, and the actor still runs after the poll that has dropped it. Items without a receipt are sent as they come.
 //!
-//! This assumes that ractor marks an actor as stopping in the same poll in which its handler fails. The test
+//! The receipt assumes that ractor marks an actor as stopping in the same poll in which its handler fails. The test
 //! `ractor_marks_failure_in_poll_that_drops_receipt` checks that.
 
 use std::cell::Cell;

@@ -62,7 +62,8 @@ async fn start_busy(supervisor: &SupervisorHandle, id: &str) -> Handle<Order> {
 #[tokio::test(start_paused = true)]
 async fn load_has_mailbox_rate_and_handler_of_own_tree() {
     let (spec, handle) = clerk("clerk").split();
-    let (tree, other) = (start(spec).await, start(clerk("clerk")).await);
+    let tree = start(spec).await;
+    let other = start(clerk("clerk")).await;
     for _ in 0..10 {
         handle.cast(Order::Work(3 * SECOND)).unwrap();
     }

@@ -1,6 +1,6 @@
 //! Count of the messages of handles in ractor's mailbox, between two collections.
 //!
-//! That mailbox has no length, and does not say who sent a message. Messages arrive in the order of their sends. So a
+//! ractor's mailbox has no length, and does not say who sent a message. Messages arrive in the order of their sends. So a
 //! message whose variant differs from that of the oldest listed one is from an `ActorRef`. A message of the same variant
 //! may be either, and is counted in place of the listed one. The count is then too low, until a collection reads the
 //! mailbox. [`Recount`] decides how soon that is.

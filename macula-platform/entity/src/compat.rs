@@ -9,7 +9,11 @@
 //!
 //! Two stored formats are also shaped by that release, and stay without it: the time in the index of due times, and the keys of
 //! an entity's own rows.
+//!
+//! Hosts up to release 0.3.0 also drop the fields of a record that they do not know. A record that would be damaged by that is
+//! *extended*: it has a form that they cannot decode. Beside such a host, this release extends no record: [`allows_extended`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use macula_core::identity::NodeId;
@@ -35,18 +39,40 @@ pub(crate) fn target_version(table: &KindTable) -> Option<&str> {
     staying.max_by_key(first_joined).map(|host| &*host.offer.version)
 }
 
-/// Kinds with a host that would not find the replies in rows of their own.
+/// Returns true if all hosts of a kind read extended records.
+pub(crate) fn allows_extended(table: &KindTable) -> bool {
+    table.hosts.values().all(|host| host.offer.reads_extended)
+}
+
+/// Kinds with a host of an earlier release, which limits what their owners may store.
 #[derive(Debug, Default)]
-pub(crate) struct MixedKinds(Vec<Arc<str>>);
+pub(crate) struct MixedKinds {
+    without_reply_rows: BTreeSet<Arc<str>>,
+    without_extended: BTreeSet<Arc<str>>,
+}
 
 impl MixedKinds {
     pub(crate) fn in_table(table: &PlacementTable) -> Self {
-        let mixed = table.kinds.iter().filter(|(_, kind)| has_earlier_release(kind));
-        Self(mixed.map(|(kind, _)| Arc::clone(kind)).collect())
+        let mut mixed = Self::default();
+        for (kind, hosts) in &table.kinds {
+            if has_earlier_release(hosts) {
+                mixed.without_reply_rows.insert(Arc::clone(kind));
+            }
+            if !allows_extended(hosts) {
+                mixed.without_extended.insert(Arc::clone(kind));
+            }
+        }
+        mixed
     }
 
-    pub(crate) fn contains(&self, kind: &str) -> bool {
-        self.0.iter().any(|mixed| **mixed == *kind)
+    /// Returns true if all hosts of a kind find the replies in rows of their own.
+    pub(crate) fn allows_reply_rows(&self, kind: &str) -> bool {
+        !self.without_reply_rows.contains(kind)
+    }
+
+    /// Returns true if all hosts of a kind read extended records.
+    pub(crate) fn allows_extended(&self, kind: &str) -> bool {
+        !self.without_extended.contains(kind)
     }
 }
 

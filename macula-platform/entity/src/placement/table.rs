@@ -67,6 +67,9 @@ pub(crate) struct HostOffer {
     /// True if the host understands batches of calls.
     #[serde(default)]
     pub(crate) takes_batches: bool,
+    /// True if the host reads extended records, which no host up to release 0.3.0 does.
+    #[serde(default)]
+    pub(crate) reads_extended: bool,
 }
 
 /// Latest start of a host of one version. All fields are zero for a host that has never worked.

@@ -19,8 +19,14 @@ pub(super) struct OwnOffer {
 impl OwnOffer {
     pub(super) fn new(version: String) -> Self {
         let start = Some(VersionStart::default());
-        let value =
-            HostOffer { version, is_leaving: true, problem: None, start, takes_batches: true };
+        let value = HostOffer {
+            version,
+            is_leaving: true,
+            problem: None,
+            start,
+            takes_batches: true,
+            reads_extended: true,
+        };
         Self { value, hosts: 0 }
     }
 

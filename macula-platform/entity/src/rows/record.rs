@@ -25,6 +25,10 @@ pub(crate) const ENTRY_OVERHEAD: usize = 96;
 /// Difference between two wall clocks from which one of them counts as wrong, in milliseconds.
 pub(crate) const CLOCK_SKEW_MS: u64 = 2_000;
 
+/// Beginning of an extended record: a map with a text as its `stamp`, and the record as its second value. Releases up to 0.3.0
+/// expect a number there, so they refuse the entity and keep its rows.
+const EXTENDED_PREFIX: &[u8] = b"\x82\xa5stamp\xb5needs a later release\xa6record";
+
 /// Value of an entity's row. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -85,6 +89,7 @@ enum StoredVariant<T> {
 impl EntityRecord {
     /// Decodes a record or a row of replies. Fields of later releases are skipped.
     pub(crate) fn from_row(row: &[u8]) -> Result<Self, BodyError> {
+        let row = row.strip_prefix(EXTENDED_PREFIX).unwrap_or(row);
         let record: Self = wire::decode(row)?;
 
         // All fields are optional, so any map would pass for the empty record. But each release writes the stamp.
@@ -108,7 +113,15 @@ impl EntityRecord {
 
     /// Returns the value of the row; `None` for the empty record.
     pub(crate) fn to_row(&self) -> Option<Bytes> {
+        if self.is_extended() {
+            return Some([EXTENDED_PREFIX, &encode(self)].concat().into());
+        }
         (*self != Self::default()).then(|| encode(self))
+    }
+
+    /// Returns true if a host up to release 0.3.0 would damage the entity.
+    pub(crate) fn is_extended(&self) -> bool {
+        false
     }
 
     /// Returns the entity's row in the index of due times. Its value shows a scan whether a clock was set back.

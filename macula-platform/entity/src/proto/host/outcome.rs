@@ -112,7 +112,7 @@ impl ShardHost {
         };
 
         let wall_ms = self.wall_ms(now);
-        let is_mixed = self.mixed_kinds.contains(address.kind());
+        let is_mixed = !self.mixed_kinds.allows_reply_rows(address.kind());
         if let Some(needed) = needed_space(activation, &mut source, &result, wall_ms, is_mixed) {
             // A mixed kind has a host of release 0.2.0. As the next owner, that host would not find replies in rows of their
             // own, and could run their calls again.

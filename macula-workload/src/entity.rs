@@ -64,4 +64,8 @@ pub use macula_platform::entity::{
     Error, HostShards, InboxMessage, KindShards, KindStatus, LabelQuery, LabelValue, SessionCall,
     ShardMove, StoredEntity, StoredFailure, StoredReminder, UnhostedKind, limits,
 };
+#[doc(inline)]
+pub use macula_platform::entity::{
+    EntityLog, EntityLogRange, EntityMap, EntityMapKey, EntityMapRange,
+};
 pub use request::{Entity, Request};

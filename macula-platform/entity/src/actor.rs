@@ -377,7 +377,7 @@ impl HostEffects {
             }
             host::Output::Run(number, mut turn) => {
                 if let Some(rows) = &mut turn.rows {
-                    rows.store.clone_from(&self.store.lock());
+                    Arc::make_mut(rows).store.clone_from(&self.store.lock());
                 }
                 if let Some(worker) = self.workers.get(&number) {
                     self.reports.expect_one();

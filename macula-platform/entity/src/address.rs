@@ -12,7 +12,7 @@ use crate::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
 /// Kind whose entities are the queues of jobs.
 ///
 /// A host learns what queues need from their [policy](crate::EntityBehavior::policy). The name decides only what a node does
-/// without hosting the kind: it measures the usage of a tenant, checks a repair, and refuses a follower.
+/// without hosting the kind: it checks a repair, and refuses a follower.
 pub const QUEUE_KIND: &str = "macula-jobs";
 
 /// Kind and id of an entity. Its text is `KIND/ID`.

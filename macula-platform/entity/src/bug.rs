@@ -4,6 +4,10 @@
 pub(crate) enum EntityDefect {
     /// A reply leaves before its commit.
     RepliesBeforeCommit,
+    /// A handler does not see the rows that wait for their commit.
+    OverlooksUncommittedRows,
+    /// An entity that is read again does not continue the work on its rows.
+    ForgetsUpkeep,
     /// A message or a reminder runs on changes that are not committed.
     RunsBeforeCommit,
     /// An owner continues after the end of its lease.

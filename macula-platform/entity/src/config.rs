@@ -53,8 +53,8 @@ pub struct KindPolicy {
     /// True if a handler may act outside of its commit, or end the process. A message or a reminder then starts only on a
     /// committed record, and crashes are counted.
     pub has_side_effects: bool,
-    /// True if each turn can read and write rows beside the record. Quotas and repairs look for such rows only in
-    /// [`QUEUE_KIND`](crate::QUEUE_KIND).
+    /// True if the handlers use rows beside the record directly, and not through collections. They then keep each turn within one
+    /// commit, and compute its growth.
     pub has_own_rows: bool,
     /// True if a full store takes each commit that does not make those rows grow, so that they can be worked off.
     pub works_in_full_store: bool,

@@ -1,7 +1,7 @@
 //! Entities: supervised actors that are addressed by kind and id, run on at most one node, and lose nothing that they
 //! have acknowledged.
 //!
-//! States, requests and replies are bytes here. The typed API is `macula_workload::entity`.
+//! States, requests and replies are bytes here, and only collections have types. The typed API is `macula_workload::entity`.
 //!
 //! Each part imports and calls only those above it in this table:
 //!
@@ -13,6 +13,7 @@
 //! | `placement` | the table of the owners of shards, and a node's copy of it |
 //! | `compat` | rules beside hosts of release 0.2.0 |
 //! | `turn` | interface to the handlers of a kind |
+//! | `collection` | logs and maps in a state, whose entries are rows |
 //! | `proto` | decisions of a host, without IO: which shards it owns, and what their entities do |
 //! | `kind` | a hosted kind, and the checks that its program can read the stored states |
 //! | `runtime` | state that the following parts share on a node |
@@ -34,6 +35,7 @@ mod address;
 #[cfg(test)]
 mod bug;
 mod client;
+mod collection;
 mod compat;
 mod config;
 mod error;
@@ -65,6 +67,9 @@ mod wire;
 pub use actor::{HOST_ID, check_hostable, host_kind, host_worker};
 pub use address::{EntityAddress, EntityAddressInternals};
 pub use client::{CallOrigin, EntityClient, EntityRequest, STATE_REQUEST, SessionCall};
+pub use collection::{
+    EntityLog, EntityLogRange, EntityMap, EntityMapKey, EntityMapRange, store_collections,
+};
 pub use config::{Config, KindOptions, KindPolicy};
 pub use error::{EntityStoreError, Error};
 pub use label_value::LabelValue;

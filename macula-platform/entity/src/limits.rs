@@ -19,6 +19,21 @@ pub const REQUEST_LEN_MAX: usize = 256 << 10;
 /// Maximum length of the state of an entity together with its reminders, and of the reply to a call with a key, in bytes.
 pub const RECORD_LEN_MAX: usize = 1_000_000;
 
+/// Maximum number of the logs and maps of an entity that have rows. Further ones keep their entries in the state.
+pub const COLLECTIONS_MAX: usize = 256;
+
+/// Maximum length of an encoded entry of a log or a map, in bytes.
+pub const ENTRY_LEN_MAX: usize = 512 << 10;
+
+/// Maximum length of the entries that one request writes, and of one page that it reads, in bytes.
+pub const ENTRIES_LEN_MAX: usize = 16 << 20;
+
+/// Maximum length of the key of a map, in bytes. An integer has 17. A text has one more than itself, and spaces count twice.
+pub const MAP_KEY_LEN_MAX: usize = 1_024;
+
+/// Maximum length of an exported state with the entries of its collections, in bytes.
+pub const EXPORT_LEN_MAX: usize = 8 << 20;
+
 /// Maximum number of reminders of an entity.
 pub const REMINDERS_MAX: usize = 64;
 

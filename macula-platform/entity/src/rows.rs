@@ -7,10 +7,12 @@
 //! | `inbox/KIND/SHARD/ID<tab>STAMP-SENDER` | a message to the entity |
 //! | `label/KIND/NAME/VALUE<tab>ID` | none: the entity has this [label](crate::label_value) |
 //! | `reply/KIND/ID<tab>ENTRY` | stored replies that do not fit into the record |
-//! | `due/KIND/rows/ID<tab>KEY` | a row of the entity's own. Earlier releases copy this table to another store, and read only the parts of shards |
+//! | `due/KIND/rows/ID<tab>KEY` | a row of the entity's [own]. Earlier releases copy this table to another store, and read only the parts of shards |
 
+pub(crate) mod journal;
 pub(crate) mod own;
 pub(crate) mod record;
+pub(crate) mod reference;
 pub(crate) mod usage;
 
 use crate::address::{EntityAddress, ShardId};

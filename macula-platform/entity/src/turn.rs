@@ -108,9 +108,11 @@ pub struct EntityTurn {
     pub barrier: CommitBarrier,
     /// The encoded user of a call, if it has one.
     pub user: Option<Arc<str>>,
-    /// The rows of a queue.
+    /// The rows of a queue, or of an entity with collections.
     #[doc(hidden)]
-    pub rows: Option<Box<OwnRows>>,
+    pub rows: Option<Arc<OwnRows>>,
+    /// Number of further collections that can get rows. Others keep their entries in the state.
+    pub(crate) free_collections: usize,
     pub(crate) number: u64,
     pub(crate) chain: Vec<EntityAddress>,
     pub(crate) deadline: Option<Instant>,
@@ -168,6 +170,14 @@ pub struct TurnOutcome {
     pub actions: TurnActions,
 }
 
+impl TurnOutcome {
+    /// Returns the outcome of a handler that could not read its rows. Its request is handled again.
+    pub(crate) fn interrupted(reason: String) -> Self {
+        let actions = TurnActions { interruption: Some(reason), ..TurnActions::default() };
+        Self { actions, ..Self::default() }
+    }
+}
+
 /// Reminders, messages and expiry that a handler asks for. Times are durations since the Unix epoch.
 #[derive(Debug, Clone, Default)]
 pub struct TurnActions {
@@ -185,6 +195,8 @@ pub struct TurnActions {
     /// Error of an action that could not return it. The request fails with it.
     #[doc(hidden)]
     pub error: Option<Error>,
+    /// Reason why the turn does not count.
+    pub(crate) interruption: Option<String>,
 }
 
 impl TurnActions {

@@ -55,7 +55,8 @@ impl QueueInstance {
     async fn run(&mut self, mut turn: EntityTurn) -> Result<TurnOutcome, Error> {
         let queue = turn.address.id().to_owned();
         let request = decode::<Request>("", &turn.message.body);
-        let (Ok(request), Some(mut rows)) = (request, turn.rows.take()) else {
+        let (Ok(request), Some(mut rows)) = (request, turn.rows.take().map(Arc::unwrap_or_clone))
+        else {
             return Err(Error::Unsupported(format!(
                 "the owner of the queue {queue:?} does not know this request"
             )));
@@ -72,7 +73,7 @@ impl QueueInstance {
             self.drive(&mut rows).await?;
 
         write(&mut rows, writes);
-        actions.rows = Some(Box::new(RowActions { rows: *rows, growth, parks, wakes }));
+        actions.rows = Some(Box::new(RowActions { growth, parks, wakes, ..rows.into_actions() }));
         Ok(TurnOutcome { reply, state, actions })
     }
 
@@ -111,7 +112,7 @@ async fn read_rows(rows: &mut OwnRows, keys: Vec<String>) -> Result<Event, Error
 
     let mut values = QueueRows::new();
     for key in keys {
-        let value = rows.get(&key).await?;
+        let value = rows.read(&key).await?;
         values.insert(key, value);
     }
     Ok(Event::Rows(values))

@@ -4,6 +4,7 @@ mod access;
 mod attempts;
 mod attribute;
 mod cart;
+mod collections;
 mod compiler;
 mod cron;
 mod encoding;

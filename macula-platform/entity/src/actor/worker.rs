@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::reports::ActorReports;
 use crate::address::EntityAddressInternals as _;
+use crate::collection::TurnCollections;
 use crate::error::Error;
 use crate::kind::KindRuntime;
 use crate::label_value::{check_labels, valid_labels};
@@ -143,7 +144,7 @@ impl EntityActor {
             return Ok(outcome);
         }
 
-        let mut outcome = instance.handle(*turn).await?;
+        let mut outcome = TurnCollections::new(&turn).scope(instance.handle(*turn)).await?;
         if outcome.state.is_some() {
             outcome.actions.labels = Some(match labels(outcome.state.clone()) {
                 // The state is older than its labels, so this request is not at fault. The check of the kind names the entity.

@@ -80,8 +80,10 @@ async fn damaged_keys(
         for_each_row(store, rows::replies(address), add_reply).await?;
     }
 
-    if is_record_damaged && address.is_queue() {
+    if is_record_damaged {
         for_each_row(store, rows::own_rows(address), |key, _| keys.push(key.to_owned())).await?;
+    }
+    if is_record_damaged && address.is_queue() {
         keys.push(rows::state(address));
     }
     Ok(keys)

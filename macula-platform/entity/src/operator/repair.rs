@@ -127,8 +127,9 @@ async fn repair_rows(
         decoded => decoded?,
     };
 
-    // The old row in the index is deleted, unless the repaired record has the same one.
-    let mut writes = BTreeMap::from_iter(record.due_row(address).map(|(key, _)| (key, None)));
+    // The old rows in the index are deleted, unless the repaired record has the same ones.
+    let mut writes =
+        BTreeMap::from_iter(record.due_rows(address).into_iter().map(|(key, _)| (key, None)));
     let now_ms = millis(TokioClock.since_epoch());
     // The next host derives the labels of a new state.
     if repair.overwrites_state() {
@@ -155,7 +156,8 @@ async fn repair_rows(
             )));
         }
         EntityRepair::ReplaceState(state) => {
-            record.state = Some(state);
+            rows::reference::check_replacement(record.state.as_deref(), &state)?;
+            record.set_state(Some(state));
             record.expires_ms.take_if(|at_ms| *at_ms <= now_ms);
             1
         }
@@ -175,7 +177,8 @@ async fn repair_rows(
         return Err(too_long(len));
     }
 
-    writes.extend(record.due_row(address));
+    record.plan_cleanup(now_ms);
+    writes.extend(record.due_rows(address));
     writes.insert(rows::state(address), record.to_row());
     let fences = vec![(rows::fence(address.shard()), epoch)];
     let writes = Vec::from_iter(writes);

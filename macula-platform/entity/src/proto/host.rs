@@ -21,6 +21,8 @@
 //!    of its entity: queued, running, parked, or waiting for a commit.
 //! 7. **Bounded memory.** At most `entities_max` entities are in memory. Only an idle one is evicted for another, and in an
 //!    open shard an idle entity has no queued call, no turn and no uncommitted change.
+//! 8. **Rows match the record.** No handler starts while the record has a journal. So a handler finds each entry to which its
+//!    state refers in the store, or among the uncommitted writes.
 //!
 //! In tests and simulated clusters, `invariants` checks the state of the host against these rules after each step.
 //! Only the tests of this crate compare a record with its sealed form, because that needs a copy of each record.
@@ -54,6 +56,7 @@ mod shards;
 mod suspects;
 mod turn_changes;
 mod turns;
+mod upkeep;
 mod wake_queue;
 
 use std::collections::VecDeque;

@@ -1,6 +1,7 @@
-//! Rows that belong to one entity beside its record, and change with its commits. Only queues of jobs have them.
+//! Rows that belong to one entity beside its record, and change with its commits. Collections and queues keep their entries there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,15 +10,29 @@ use crate::error::Error;
 use crate::rows;
 use crate::store::{EntityStore, RowPage};
 
+/// Key of a row, and its new value or `None` to delete it.
+pub(crate) type RowWrite = (String, Option<Bytes>);
+
+pub(crate) type RowWrites = BTreeMap<String, Option<Bytes>>;
+
+/// End of a range at which a read begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RangeEnd {
+    First,
+    Last,
+}
+
 /// Rows of an entity as one request sees them: those in the store, and all writes that may not have arrived there.
 #[derive(Debug, Clone)]
 pub struct OwnRows {
     pub(crate) store: Option<Arc<dyn EntityStore>>,
     prefix: String,
+    /// Ids of the collections among the rows.
+    pub(crate) collections: BTreeSet<u64>,
     /// Rows that were written or read.
-    known: BTreeMap<String, Option<Bytes>>,
+    known: RowWrites,
     /// Writes of this request.
-    writes: BTreeMap<String, Option<Bytes>>,
+    writes: RowWrites,
     /// True if the store has just refused data. More data would only fail the commit of other requests.
     pub is_store_full: bool,
 }
@@ -26,17 +41,18 @@ impl OwnRows {
     /// Returns the rows with a prefix. `uncommitted` has the newest write first.
     pub(crate) fn new<'a>(
         prefix: String,
-        uncommitted: impl DoubleEndedIterator<Item = &'a (String, Option<Bytes>)>,
+        collections: BTreeSet<u64>,
+        uncommitted: impl DoubleEndedIterator<Item = &'a RowWrite>,
         is_store_full: bool,
     ) -> Self {
         let mut known = BTreeMap::new();
         known.extend(uncommitted.rev().filter_map(|(key, value)| {
             Some((key.strip_prefix(&prefix)?.to_owned(), value.clone()))
         }));
-        Self { store: None, prefix, known, writes: BTreeMap::new(), is_store_full }
+        Self { store: None, prefix, collections, known, writes: BTreeMap::new(), is_store_full }
     }
 
-    /// Reads some rows at the same time, so that [`get`](Self::get) has them.
+    /// Reads some rows at the same time, so that [`read`](Self::read) has them.
     ///
     /// # Errors
     ///
@@ -57,9 +73,11 @@ impl OwnRows {
     /// # Errors
     ///
     /// As [`prefetch`](Self::prefetch).
-    pub async fn get(&mut self, key: &str) -> Result<Option<Bytes>, Error> {
-        self.prefetch(vec![key.to_owned()]).await?;
-        Ok(self.known.get(key).cloned().flatten())
+    pub async fn read(&self, key: &str) -> Result<Option<Bytes>, Error> {
+        match self.known.get(key) {
+            Some(value) => Ok(value.clone()),
+            None => Ok(self.store()?.get(self.full_key(key)).await?),
+        }
     }
 
     /// Returns about `max` rows with the prefix `table`, from a key on. Only the last page can be empty.
@@ -68,36 +86,60 @@ impl OwnRows {
     ///
     /// As [`prefetch`](Self::prefetch).
     pub async fn range(&self, table: &str, from: &str, max: usize) -> Result<RowPage, Error> {
-        let mut from = from.max(table).to_owned();
-        let end = rows::end_of(table);
-        while from < end {
-            let page = self.store()?.range(self.full_key(&from), self.full_key(&end), max).await?;
-            let stored = page
-                .rows
-                .into_iter()
-                .map(|(mut key, value)| (key.split_off(self.prefix.len()), Some(value)));
-            let mut all: BTreeMap<_, _> = stored.collect();
-
-            // Known rows are at least as new as the stored ones, and replace them in the range that the page covers.
-            let next = match all.keys().next_back() {
-                Some(last) if page.has_more => rows::after(last),
-                _ => end.clone(),
-            };
-            all.extend(
-                self.known
-                    .range(from..next.clone())
-                    .map(|(key, value)| (key.clone(), value.clone())),
-            );
-            let rows: Vec<_> =
-                all.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
+        let mut keys = from.max(table).to_owned()..rows::end_of(table);
+        while !keys.is_empty() {
+            let rows = self.take_page(&mut keys, RangeEnd::First, max).await?;
             if !rows.is_empty() {
-                return Ok(RowPage { rows, has_more: page.has_more });
+                return Ok(RowPage { rows, has_more: !keys.is_empty() });
             }
-
-            // All rows of this page have been deleted.
-            from = next;
         }
         Ok(RowPage::default())
+    }
+
+    /// Returns about `max` rows from one end of a range that is not empty, and removes the part that they cover from the range.
+    ///
+    /// The rows begin at that end. There are none if all rows of the page have been deleted.
+    pub(crate) async fn take_page(
+        &self,
+        keys: &mut Range<String>,
+        end: RangeEnd,
+        max: usize,
+    ) -> Result<Vec<(String, Bytes)>, Error> {
+        let from = self.full_key(&keys.start);
+        let to = self.full_key(&keys.end);
+        let mut page = match end {
+            RangeEnd::First => self.store()?.range(from, to, max).await?,
+            RangeEnd::Last => self.store()?.range_rev(from, to, max).await?,
+        };
+        for (key, _) in &mut page.rows {
+            key.drain(..self.prefix.len());
+        }
+
+        let mut covered = keys.clone();
+        match (page.rows.last().filter(|_| page.has_more), end) {
+            (Some((last, _)), RangeEnd::First) => {
+                covered.end = rows::after(last);
+                keys.start.clone_from(&covered.end);
+            }
+            (Some((last, _)), RangeEnd::Last) => {
+                covered.start.clone_from(last);
+                keys.end.clone_from(last);
+            }
+            (None, _) => *keys = Range::default(),
+        }
+
+        // Known rows are at least as new as the stored ones, and replace them.
+        let mut rows = BTreeMap::from_iter(page.rows);
+        for (key, value) in self.known.range(covered) {
+            match value {
+                Some(value) => rows.insert(key.clone(), value.clone()),
+                None => rows.remove(key),
+            };
+        }
+        Ok(match end {
+            RangeEnd::First => rows.into_iter().collect(),
+            RangeEnd::Last => rows.into_iter().rev().collect(),
+        })
     }
 
     /// Writes a row, or deletes it.
@@ -106,14 +148,10 @@ impl OwnRows {
         self.writes.insert(key, value);
     }
 
-    /// Returns the number of rows that this request has written, and the length of their values.
+    /// Returns the writes of this request, for its commit.
     #[must_use]
-    pub fn written(&self) -> (usize, usize) {
-        (self.writes.len(), self.writes.values().flatten().map(Bytes::len).sum())
-    }
-
-    pub(crate) fn into_writes(self) -> impl Iterator<Item = (String, Option<Bytes>)> {
-        self.writes.into_iter().map(move |(key, value)| ([&*self.prefix, &key].concat(), value))
+    pub fn into_actions(self) -> RowActions {
+        RowActions { writes: self.writes, ..RowActions::default() }
     }
 
     fn full_key(&self, key: &str) -> String {
@@ -127,11 +165,15 @@ impl OwnRows {
     }
 }
 
-/// Part of a commit that only queues use.
-#[derive(Debug, Clone)]
+/// Changes that a turn makes to the rows of its entity.
+#[derive(Debug, Clone, Default)]
 pub struct RowActions {
-    /// The rows. Together with its messages, a request writes at most 64.
-    pub rows: OwnRows,
+    /// New values by their keys. `None` deletes a row.
+    pub writes: BTreeMap<String, Option<Bytes>>,
+    /// Ids of new collections.
+    pub created: Vec<u64>,
+    /// Ids of logs, each with the index before which the host deletes its rows later.
+    pub garbage: BTreeMap<u64, u64>,
     /// Bytes by which the tenant's use of its quota changes. Without growth, a full store takes the commit.
     pub growth: i64,
     /// True if the call gets an empty reply later: when another request wakes it, or at its time limit.

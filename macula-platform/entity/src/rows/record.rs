@@ -1,6 +1,7 @@
 //! Stored form of an entity: its state, its reminders, its failures, and the replies that it may have to repeat.
 
 pub(crate) mod failures;
+pub(crate) mod inventory;
 pub(crate) mod replies;
 
 use std::collections::BTreeMap;
@@ -17,10 +18,17 @@ use crate::limits::{SESSION_TTL, millis};
 use crate::rows;
 use crate::wire::EntityMessage;
 use failures::{EntityWork, WorkFailures};
+use inventory::RowInventory;
 use replies::{CallerSession, KeyedReply, ReplyOverflow};
 
 /// Upper bound of the bytes that the encoding adds to an entry of a record.
 pub(crate) const ENTRY_OVERHEAD: usize = 96;
+
+/// Length of the expired replies in a record that is not worth a commit, in bytes.
+pub(crate) const EXPIRED_LEN_MAX: usize = 512;
+
+/// Minimum time until a cleanup, in milliseconds. The upkeep in memory has usually ended by then.
+const CLEANUP_DELAY_MS: u64 = 10_000;
 
 /// Difference between two wall clocks from which one of them counts as wrong, in milliseconds.
 pub(crate) const CLOCK_SKEW_MS: u64 = 2_000;
@@ -51,6 +59,12 @@ pub(crate) struct EntityRecord {
     pub(crate) failures: WorkFailures,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) overflow: Option<ReplyOverflow>,
+    #[serde(skip_serializing_if = "RowInventory::is_empty")]
+    pub(crate) rows: RowInventory,
+    /// Time at which the entity is woken to free space. The time has a row of its own in the index, because a host of an earlier
+    /// release deletes a row that it does not expect, and relies on the one that it does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cleanup_ms: Option<u64>,
     #[serde(skip_serializing_if = "EntityLabels::is_empty")]
     pub(crate) labels: EntityLabels,
 }
@@ -121,13 +135,49 @@ impl EntityRecord {
 
     /// Returns true if a host up to release 0.3.0 would damage the entity.
     pub(crate) fn is_extended(&self) -> bool {
-        false
+        !self.rows.is_empty()
     }
 
-    /// Returns the entity's row in the index of due times. Its value shows a scan whether a clock was set back.
-    pub(crate) fn due_row(&self, address: &EntityAddress) -> Option<(String, Option<Bytes>)> {
+    /// Returns the times of the entity's rows in the index of due times.
+    pub(crate) fn indexed_ms(&self) -> [Option<u64>; 2] {
+        [self.due_ms(), self.cleanup_ms]
+    }
+
+    /// Returns those rows. Their value shows a scan whether a clock was set back.
+    pub(crate) fn due_rows(&self, address: &EntityAddress) -> Vec<(String, Option<Bytes>)> {
         let value = self.last_set_ms().as_ref().map(encode).unwrap_or_default();
-        Some((rows::due(address, self.due_ms()?), Some(value)))
+        let times = self.indexed_ms().into_iter().flatten();
+        times.map(|at_ms| (rows::due(address, at_ms), Some(value.clone()))).collect()
+    }
+
+    /// Makes sure that the entity is woken when it has space to free. Call this before the record is written.
+    ///
+    /// A time that is set only moves forward when it has come, so that a busy entity does not rewrite the index.
+    pub(crate) fn plan_cleanup(&mut self, now_ms: u64) {
+        let sessions_end_ms = now_ms + millis(SESSION_TTL);
+        let replies_ms = if self.replies_len() <= EXPIRED_LEN_MAX {
+            None
+        } else if self.expired_replies_len(sessions_end_ms) > EXPIRED_LEN_MAX {
+            Some(sessions_end_ms)
+        } else {
+            self.replies_until_ms()
+        };
+        let reply_rows_ms = self.overflow.map(|overflow| overflow.collect_ms);
+        let upkeep_ms = self.rows.has_work().then_some(now_ms);
+        let earliest_ms = [replies_ms, reply_rows_ms, upkeep_ms].into_iter().flatten().min();
+        let Some(earliest_ms) = earliest_ms else { return };
+
+        // At an earlier time of the index, the record is written again, and this function runs again.
+        let at_ms = earliest_ms.max(now_ms + CLEANUP_DELAY_MS);
+        if self.indexed_ms().into_iter().flatten().all(|indexed_ms| at_ms < indexed_ms) {
+            self.cleanup_ms = Some(at_ms);
+        }
+    }
+
+    /// Replaces the state. The collections to which only the earlier state refers become garbage.
+    pub(crate) fn set_state(&mut self, state: Option<Bytes>) {
+        self.rows.release(state.as_deref());
+        self.state = state;
     }
 
     /// Returns the stamp and the value of a message. The stamp exceeds all earlier ones, and is near the time in microseconds.
@@ -158,7 +208,7 @@ impl EntityRecord {
 
     /// Removes the state, the reminders and the expiry.
     pub(crate) fn delete(&mut self) {
-        self.state = None;
+        self.set_state(None);
         self.reminders.clear();
         self.expires_ms = None;
         self.failures.retain(|work| matches!(work, EntityWork::Message(_)));
@@ -199,7 +249,7 @@ impl EntityRecord {
     /// Returns the times at which the entity has to be in memory.
     pub(crate) fn due_times_ms(&self) -> impl Iterator<Item = u64> {
         let collection = self.overflow.map(|overflow| overflow.collect_ms);
-        self.deadlines_ms().chain(self.obsolete_ms()).chain(collection)
+        self.deadlines_ms().chain(self.obsolete_ms()).chain(collection).chain(self.cleanup_ms)
     }
 
     /// Returns the time in the index. A host of release 0.2.0 deletes a row with a time that it does not expect.

@@ -1,5 +1,5 @@
 //! Bytes that count against the quota of a tenant: its records with their labels and failures, its stored replies, the
-//! waiting messages that it has sent, and the jobs in its queues.
+//! waiting messages that it has sent, and the rows of its collections and queues.
 //!
 //! An expired reply stays in the store until its entity is in memory again. So a measurement either counts such a reply, or
 //! names its entity, which the host then wakes.
@@ -11,16 +11,13 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
-use super::record::{ENTRY_OVERHEAD, EntityRecord};
-use crate::address::{EntityAddress, QUEUE_KIND};
+use super::record::{ENTRY_OVERHEAD, EXPIRED_LEN_MAX, EntityRecord};
+use crate::address::EntityAddress;
 use crate::error::EntityStoreError;
 use crate::limits::millis;
-use crate::rows;
+use crate::rows::{self, journal};
 use crate::store::{EntityStore, for_each_row};
 use crate::wire::EntityMessage;
-
-/// Length of the expired replies in a record that is not worth a commit, in bytes.
-pub(crate) const EXPIRED_LEN_MAX: usize = 512;
 
 /// Maximum number of entities that one measurement wakes, so that the longest addresses fit into a notice.
 const WOKEN_MAX: usize = 128;
@@ -96,6 +93,16 @@ pub(crate) fn of_message(from: &EntityAddress, to: &EntityAddress, len: usize) -
     from.kind().len() + from.id().len() + to.kind().len() + to.id().len() + len + ENTRY_OVERHEAD
 }
 
+/// Returns the usage of a row of an entity's own, without its value.
+pub(crate) fn of_own_row(address: &EntityAddress, key: &str) -> usize {
+    rows::own_rows(address).len() + key.len()
+}
+
+/// Converts a length into a growth.
+pub(crate) fn signed(len: usize) -> i64 {
+    i64::try_from(len).unwrap_or(i64::MAX)
+}
+
 /// Reads the usage of a tenant in some kinds.
 pub(crate) async fn measure(
     store: &dyn EntityStore,
@@ -119,12 +126,13 @@ pub(crate) async fn measure(
         };
         for_each_row(store, rows::kind_inboxes(&kind), add_message).await?;
 
-        // This node may not host the kind, and then does not know its policy.
-        if &*kind == QUEUE_KIND {
-            let prefix = format!("{}{tenant}/", rows::kind_own_rows(&kind));
-            let add_row = |key: &str, value: &Bytes| found.data_len += key.len() + value.len();
-            for_each_row(store, prefix, add_row).await?;
-        }
+        // A journal lasts only moments, and its host counts its writes meanwhile.
+        let add_row = |key: &str, value: &Bytes| {
+            if !key.split_once('\t').is_some_and(|(_, own)| own.starts_with(journal::PREFIX)) {
+                found.data_len += key.len() + value.len();
+            }
+        };
+        for_each_row(store, format!("{}{tenant}/", rows::kind_own_rows(&kind)), add_row).await?;
     }
     Ok(found)
 }

@@ -10,6 +10,7 @@ use macula_core::wire;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::shelf;
 use crate::{
     EntityAddress, EntityBehavior, EntityClient, EntityInstance, EntityMessage, EntityRequest,
     EntityRuntime, EntityTurn, Error, TurnActions, TurnOutcome,
@@ -140,6 +141,9 @@ impl EntityBehavior for Accounts {
 
 impl EntityInstance for Accounts {
     fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
+        if job.message.name == shelf::SHELF_REQUEST {
+            return Box::pin(shelf::handle(job));
+        }
         Box::pin(async move {
             let is_overlap = !self.probe.lock().running.insert(job.address.clone());
             let _running = RunningHandler(&self.probe, &job.address);

@@ -1,6 +1,8 @@
 //! Seeded worlds with all kinds of fault. The history of each account is linearizable, transfers keep their sum, and each
 //! reminder fires once. No message or reminder runs on a state that is never committed.
 
+mod collections;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -104,15 +106,67 @@ struct EntityStorm {
     cluster: AccountCluster,
     rng: SeededRng,
     history: Arc<CallHistory>,
+    /// Number of the clients of accounts on each node.
+    node_clients: usize,
     clients: BTreeMap<u8, JoinSet<()>>,
     background: JoinSet<()>,
 }
 
 impl EntityStorm {
+    async fn start(seed: u64, bug: Option<EntityDefect>, node_clients: usize) -> Self {
+        let mut rng = SeededRng::from_seed(seed);
+        let idle = Duration::from_millis(if rng.gen_bool(0.5) { 150 } else { 60_000 });
+        let config = Config {
+            entities_max: if rng.gen_bool(0.3) { 2 } else { 100 },
+            moves_max: 32,
+            ..Config::default()
+        };
+        let options = KindOptions { idle, ..KindOptions::default() };
+        let setup = ClusterSetup {
+            seed,
+            config,
+            options,
+            is_embedded: seed.is_multiple_of(2),
+            bug,
+            ..ClusterSetup::default()
+        };
+        let cluster = AccountCluster::start(0, setup).await;
+        let mut storm = Self {
+            node_clients,
+            cluster,
+            rng,
+            history: Arc::default(),
+            clients: BTreeMap::new(),
+            background: JoinSet::new(),
+        };
+        storm.add_clients(CALLER, &storm.cluster.caller.clone());
+        for _ in 0..3 {
+            storm.add_host().await;
+        }
+        storm
+    }
+
+    async fn strike_at_random(&mut self) {
+        let until = TokioClock.now() + FAULTS_LAST;
+        while TokioClock.now() < until {
+            sleep(millis(&mut self.rng, 1_200)).await;
+            if self.cluster.strike(&mut self.rng, &mut self.background).await {
+                self.strike_host().await;
+            }
+        }
+    }
+
+    async fn heal(&mut self) {
+        self.clients.clear();
+        self.cluster.heal().await;
+        while self.background.join_next().await.is_some() {}
+        sleep(HEALING).await;
+    }
+
     fn add_clients(&mut self, number: u8, runtime: &EntityRuntime) {
         // A write would tell an old owner that it is one.
         let only_reads = number != CALLER && self.rng.gen_bool(0.5);
-        for _ in 0..2 {
+        for _ in 0..self.node_clients {
             let calls =
                 client(runtime.clone(), Arc::clone(&self.history), self.rng.split(), only_reads);
             self.clients.entry(number).or_default().spawn(calls);
@@ -255,48 +309,13 @@ fn check_effects(
 
 /// Runs a world, and returns the number of calls that have succeeded.
 async fn run(seed: u64, faults: StormFaults, bug: Option<EntityDefect>) -> Result<usize, String> {
-    let mut rng = SeededRng::from_seed(seed);
-    let idle = Duration::from_millis(if rng.gen_bool(0.5) { 150 } else { 60_000 });
-    let config = Config {
-        entities_max: if rng.gen_bool(0.3) { 2 } else { 100 },
-        moves_max: 32,
-        ..Config::default()
-    };
-    let options = KindOptions { idle, ..KindOptions::default() };
-    let setup = ClusterSetup {
-        seed,
-        config,
-        options,
-        is_embedded: seed.is_multiple_of(2),
-        bug,
-        ..ClusterSetup::default()
-    };
-    let cluster = AccountCluster::start(0, setup).await;
-    let mut storm = EntityStorm {
-        cluster,
-        rng,
-        history: Arc::default(),
-        clients: BTreeMap::new(),
-        background: JoinSet::new(),
-    };
-    storm.add_clients(CALLER, &storm.cluster.caller.clone());
-    for _ in 0..3 {
-        storm.add_host().await;
+    let mut storm = EntityStorm::start(seed, bug, 2).await;
+    match faults {
+        StormFaults::IsolatedHost => storm.isolate_reading_host().await,
+        StormFaults::Random => storm.strike_at_random().await,
     }
-    if faults == StormFaults::IsolatedHost {
-        storm.isolate_reading_host().await;
-    }
-    let until = TokioClock.now() + FAULTS_LAST;
-    while faults == StormFaults::Random && TokioClock.now() < until {
-        sleep(millis(&mut storm.rng, 1_200)).await;
-        if storm.cluster.strike(&mut storm.rng, &mut storm.background).await {
-            storm.strike_host().await;
-        }
-    }
-    storm.clients.clear();
-    storm.cluster.heal().await;
-    while storm.background.join_next().await.is_some() {}
-    sleep(HEALING).await;
+    storm.heal().await;
+
     // No call has woken the accounts since the faults.
     let mut accounts = BTreeMap::new();
     for id in (0..ACCOUNTS).map(|id| id.to_string()) {
@@ -326,12 +345,19 @@ async fn run(seed: u64, faults: StormFaults, bug: Option<EntityDefect>) -> Resul
 }
 
 fn world(seed: u64, faults: StormFaults, bug: Option<EntityDefect>) -> Result<usize, String> {
+    simulate(seed, run(seed, faults, bug))
+}
+
+fn simulate(
+    seed: u64,
+    world: impl Future<Output = Result<usize, String>>,
+) -> Result<usize, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         .build()
         .unwrap();
-    runtime.block_on(Box::pin(run(seed, faults, bug))).map_err(|why| format!("seed {seed}: {why}"))
+    runtime.block_on(Box::pin(world)).map_err(|why| format!("seed {seed}: {why}"))
 }
 
 #[needs(slow_tier)]

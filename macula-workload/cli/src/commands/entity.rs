@@ -119,7 +119,13 @@ pub(super) enum EntityCommand {
     },
     /// Print the committed state of an entity as JSON that loses nothing.
     #[command(after_help = "Example:\n  macula entity export match acme/7")]
-    Export(EntityArgs),
+    Export {
+        #[command(flatten)]
+        entity: EntityArgs,
+        /// Print the references to logs and maps in place of their entries.
+        #[arg(long)]
+        references: bool,
+    },
     #[command(flatten)]
     Repair(repair::RepairCommand),
     /// Copy all entities to another store, which the cluster uses from then on.
@@ -189,8 +195,8 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
         EntityCommand::Waiting { kind, after, target } => {
             query(&target, op::EntityWaiting { kind, after })?.print(&target, |page| waiting(page))
         }
-        EntityCommand::Export(EntityArgs { kind, id, target }) => {
-            Ok(print_json(&send(&target, op::EntityExport { kind, id })?)?)
+        EntityCommand::Export { entity: EntityArgs { kind, id, target }, references } => {
+            Ok(print_json(&send(&target, op::EntityExport { kind, id, references })?)?)
         }
         EntityCommand::Repair(command) => repair::run(command),
         EntityCommand::Copy { to, force, target } => {

@@ -112,6 +112,7 @@ async fn check_entities(config: Config, store: &str) -> Node {
         ["ada", "ben", "eve"]
     );
     assert_eq!(node.entities().placement().await.unwrap().store.unwrap(), store);
+    super::collections::check_collections(&node).await;
     node
 }
 

@@ -13,17 +13,22 @@ use super::messages::CallResponder;
 use super::occupancy::OccupancyEntry;
 use super::overflow::ReplyRows;
 use super::turn_changes::TurnChanges;
+use super::upkeep::UpkeepPass;
 use crate::address::EntityAddress;
 use crate::config::KindPolicy;
 use crate::error::Error;
 use crate::limits::{COMMIT_ROWS_MAX, LABELS_MAX, MESSAGES_MAX, REQUEST_LEN_MAX};
 use crate::rows;
+use crate::rows::own::RowWrite;
 use crate::rows::record::EntityRecord;
 use crate::rows::record::failures::{EntityWork, WorkFailures};
 use crate::wire::CallAttempt;
 
-/// Rows of a commit that are not messages: the record, and its old and new due time.
-const RECORD_ROWS: usize = 3;
+/// Rows of a commit that are not messages: the record, and its two old and two new rows in the index of due times.
+const RECORD_ROWS: usize = 5;
+
+/// Number of rows that one call can need for its outcome: that of its key, and that of its client.
+pub(super) const CALL_ROWS: usize = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LoadPhase {
@@ -96,7 +101,9 @@ pub(super) struct EntityChanges {
     has_record: bool,
     /// True if a full store should take the commit, for example because a stored entity has expired.
     pub(super) is_deletion: bool,
-    /// True if a turn has made the entity's own rows grow.
+    /// True if the commit deletes rows, or prepares that. Unless it also `adds_data`, a full store should take it.
+    pub(super) frees_rows: bool,
+    /// True if a turn has made the entity grow.
     pub(super) adds_data: bool,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
     /// Number of rows that one turn can need for labels.
@@ -141,6 +148,11 @@ impl EntityChanges {
             .saturating_sub(self.rows.len() + RECORD_ROWS + MESSAGES_MAX + self.label_rows)
     }
 
+    /// Returns true if the commit can take a row that belongs to no turn.
+    pub(super) fn has_spare_row(&self) -> bool {
+        self.spare_rows() > CALL_ROWS && self.has_capacity()
+    }
+
     /// Adds a write, in place of an earlier one with its key.
     pub(super) fn set_row(&mut self, key: String, value: Option<Bytes>) {
         self.rows.retain(|(known, _)| *known != key);
@@ -164,8 +176,8 @@ pub(super) struct Activation {
     pub(super) volatile_state: Option<Bytes>,
     /// Bytes of the quota that are reserved for replies which such an entity has not written yet.
     pub(super) unwritten_growth: i64,
-    /// Time of the entity's row in the index of due times, after the commit in flight.
-    pub(super) indexed_due: Option<u64>,
+    /// Times of the entity's rows in the index of due times, after the commit in flight.
+    pub(super) indexed_ms: [Option<u64>; 2],
     /// True if the record has a row, after the commit in flight.
     is_stored: bool,
 
@@ -177,6 +189,7 @@ pub(super) struct Activation {
     /// True if a call is next. Calls and background work alternate.
     pub(super) prefers_calls: bool,
     pub(super) reply_rows: ReplyRows,
+    pub(super) upkeep: Option<Box<UpkeepPass>>,
 
     /// Changes since the last seal.
     pub(super) pending: EntityChanges,
@@ -206,7 +219,7 @@ impl Activation {
             sealed_record: EntityRecord::default(),
             volatile_state: None,
             unwritten_growth: 0,
-            indexed_due: None,
+            indexed_ms: [None; 2],
             is_stored: false,
             calls: VecDeque::new(),
             parked: VecDeque::new(),
@@ -214,6 +227,7 @@ impl Activation {
             running: None,
             prefers_calls: false,
             reply_rows: ReplyRows::default(),
+            upkeep: None,
             pending: EntityChanges::default(),
             is_queued_for_commit: false,
             committing: None,
@@ -245,13 +259,13 @@ impl Activation {
         }
 
         // The row that has woken the entity may be left from a record that an operator has deleted.
-        let due = self.record.due_ms();
-        if let Some(seen_ms) = self.indexed_due
-            && self.indexed_due != due
+        let indexed_ms = self.record.indexed_ms();
+        if let [Some(seen_ms), _] = self.indexed_ms
+            && !indexed_ms.contains(&Some(seen_ms))
         {
             self.pending.rows.push((rows::due(address, seen_ms), None));
         }
-        self.indexed_due = due;
+        self.indexed_ms = indexed_ms;
     }
 
     pub(super) const fn record(&self) -> &EntityRecord {
@@ -346,6 +360,7 @@ impl Activation {
         self.pending.label_rows = changes.label_rows;
         self.is_queued_for_commit = false;
         if !changes.has_record {
+            changes.is_deletion = changes.frees_rows && !changes.adds_data;
             return changes;
         }
 
@@ -354,7 +369,8 @@ impl Activation {
 
         // A turn after the expiry may have given the entity new data, or sent messages.
         changes.is_deletion &= self.record.obsolete_ms().is_some() && changes.receivers.is_empty();
-        changes.is_deletion |= self.policy.works_in_full_store && !changes.adds_data;
+        changes.is_deletion |=
+            (self.policy.works_in_full_store || changes.frees_rows) && !changes.adds_data;
 
         let value = self.record.to_row();
         self.is_stored = value.is_some();
@@ -363,16 +379,16 @@ impl Activation {
         self.sealed_record.clone_from(&self.record);
 
         // The value of the row in the index depends on the reminders, so it can change while the time stays.
-        let due = self.record.due_ms();
-        if self.indexed_due != due || changes.has_reminders {
-            if let Some(old_ms) = self.indexed_due {
+        let indexed_ms = self.record.indexed_ms();
+        if self.indexed_ms != indexed_ms || changes.has_reminders {
+            for old_ms in self.indexed_ms.into_iter().flatten() {
                 changes.set_row(rows::due(address, old_ms), None);
             }
-            if let Some((key, value)) = self.record.due_row(address) {
+            for (key, value) in self.record.due_rows(address) {
                 changes.set_row(key, value);
             }
         }
-        self.indexed_due = due;
+        self.indexed_ms = indexed_ms;
         changes
     }
 
@@ -412,6 +428,11 @@ impl Activation {
     /// Returns the changes that are not committed, the newest first.
     pub(super) fn uncommitted(&self) -> impl DoubleEndedIterator<Item = &EntityChanges> {
         std::iter::once(&self.pending).chain(&self.committing)
+    }
+
+    /// Returns the writes that are not committed, the newest commit first.
+    pub(super) fn uncommitted_rows(&self) -> impl DoubleEndedIterator<Item = &RowWrite> {
+        self.uncommitted().flat_map(|changes| &changes.rows)
     }
 
     /// Returns the call that runs, and then those that wait.

@@ -40,6 +40,10 @@ impl ShardHost {
         #[cfg(test)]
         require(!activation.has_unmarked_change(), "has a change that no commit will write");
 
+        if activation.running.as_ref().is_some_and(|turn| turn.result.is_none()) {
+            require(activation.record().rows.journal.is_none(), "runs a handler beside a journal");
+        }
+
         let pending = &activation.pending;
         if pending.is_empty() {
             let waiting = pending.replies.len()

@@ -19,6 +19,7 @@ use super::{ShardHost, Timer};
 use crate::address::{EntityAddress, ShardId};
 use crate::error::{EntityStoreError, Error};
 use crate::rows;
+use crate::rows::record::inventory::JournalPhase;
 use crate::rows::record::{EntityRecord, is_ahead};
 use crate::store::RowPage;
 use crate::wire::repair::EntityRepair;
@@ -158,7 +159,7 @@ impl ShardHost {
                 && EntityRepair::decode(&call.attempt.message)
                     .is_ok_and(|repair| repair.overwrites_state())
         };
-        let record = match EntityRecord::decode(address, stored.as_deref()) {
+        let mut record = match EntityRecord::decode(address, stored.as_deref()) {
             Ok(record) => record,
             // The row stands in as a state that no handler can decode, until the repair replaces it.
             Err(_) if activation.calls.front().is_some_and(overwrites) => {
@@ -172,6 +173,11 @@ impl ShardHost {
                 return self.refuse_activation(now, address, &error);
             }
         };
+
+        if planted!(self.bug, crate::bug::EntityDefect::ForgetsUpkeep) {
+            record.rows.journal = None;
+            record.rows.garbage.clear();
+        }
 
         let has_labels = self.kinds.settings(address.kind()).has_labels;
         activation.finish_load(address, stored.is_some().then_some(record), has_labels);
@@ -247,9 +253,15 @@ impl ShardHost {
         let is_clean = activation.load == LoadPhase::Done
             && !activation.has_unfinished_work()
             && activation.record().failures.is_empty()
+            && activation.upkeep.is_none()
             && activation.inbox.retry_at().is_none();
         if is_clean {
-            activation.indexed_due.map(|due_ms| self.instant_of(now, due_ms))
+            activation
+                .indexed_ms
+                .into_iter()
+                .flatten()
+                .min()
+                .map(|due_ms| self.instant_of(now, due_ms))
         } else {
             Some(now + REWAKE_DELAY)
         }
@@ -282,13 +294,16 @@ impl ShardHost {
             self.respond(address, held.responder, without_effect(held.has_written));
         }
 
-        // The other calls have changed nothing. A refusal concerns them only if the record could not be read.
+        // The other calls have changed nothing. A refusal concerns them only if the record could not be read, or if the
+        // store has refused a journal.
         if let Some(TurnSource::Call(call)) = activation.running.take().map(|turn| turn.source) {
-            activation.calls.push_front(call);
+            let has_journal = activation.record().rows.journal.is_some();
+            self.respond(address, call.responder, without_effect(has_journal));
         }
-        let is_unread = activation.load != LoadPhase::Done;
+        let is_blocked = activation.load != LoadPhase::Done
+            || activation.record().rows.journal == Some(JournalPhase::Valid);
         for call in std::mem::take(&mut activation.calls) {
-            self.respond(address, call.responder, without_effect(is_unread));
+            self.respond(address, call.responder, without_effect(is_blocked));
         }
         for call in activation.parked.drain(..) {
             self.unpark(address, call);
@@ -330,7 +345,7 @@ impl ShardHost {
                 }
                 if is_new {
                     // `finish_load` deletes the row with this time from the index, unless the record has the same time.
-                    activation.indexed_due = reason.due_ms;
+                    activation.indexed_ms = [reason.due_ms, None];
                     host.wakes.begin(&address, activation);
                 }
             });

@@ -1,5 +1,6 @@
 //! Inputs and outputs of the host.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -55,8 +56,8 @@ pub(crate) enum RangePurpose {
     Inboxes(Arc<str>),
     /// The row that may have the reply to an entity's next call.
     Reply(ActivationId, String),
-    /// Rows with replies of an entity, of which the expired ones are deleted.
-    Replies(ActivationId),
+    /// Rows that the upkeep of an entity has yet to visit.
+    Upkeep(ActivationId, Range<String>),
 }
 
 #[derive(Debug)]
@@ -131,7 +132,7 @@ impl Output {
             RangePurpose::Dues { shard, .. } => all(rows::dues(shard)),
             RangePurpose::Inboxes(kind) => all(rows::kind_inboxes(kind)),
             RangePurpose::Reply(_, key) => (rows::after(key), key.clone()),
-            RangePurpose::Replies(id) => all(rows::replies(&id.address)),
+            RangePurpose::Upkeep(_, keys) => (keys.end.clone(), keys.start.clone()),
         };
         Self::Range { purpose, from: from.unwrap_or(first), to }
     }

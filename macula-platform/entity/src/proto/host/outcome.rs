@@ -31,6 +31,12 @@ use crate::wire::{CallAttempt, Response};
 /// Shortest delay before another attempt, whatever the back-off of the kind is.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 
+struct EndedTurn {
+    source: TurnSource,
+    result: TurnResult,
+    charge: ReplyCharge,
+}
+
 impl ShardHost {
     pub(super) fn on_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
         let address = &id.address;
@@ -69,13 +75,28 @@ impl ShardHost {
 
     /// Gives the running turn its result.
     pub(super) fn set_result(
-        &self,
+        &mut self,
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
-        result: Result<TurnOutcome, Error>,
+        mut result: Result<TurnOutcome, Error>,
     ) {
         let Some(turn) = activation.running.take() else { return };
+        if let Some(reason) = result.as_mut().ok().and_then(|it| it.actions.interruption.take()) {
+            return match turn.source {
+                TurnSource::Call(call) => {
+                    self.respond(
+                        address,
+                        call.responder,
+                        Response::Retry { reason, may_have_run: false },
+                    );
+                }
+                TurnSource::Background(work) => {
+                    self.fail_background(now, address, activation, work, reason)
+                }
+            };
+        }
+
         let is_volatile = self.kinds.options(address.kind()).is_volatile;
         let wall_ms = self.wall_ms(now);
         let result = result.and_then(|outcome| {
@@ -111,6 +132,14 @@ impl ShardHost {
             }
         };
 
+        if let Ok(changes) = &mut *result
+            && !changes.write_journal(address, activation)
+        {
+            // The end of a commit runs this step again.
+            activation.running = Some(CurrentTurn { number, source, result: Some(result) });
+            return;
+        }
+
         let wall_ms = self.wall_ms(now);
         let is_mixed = !self.mixed_kinds.allows_reply_rows(address.kind());
         if let Some(needed) = needed_space(activation, &mut source, &result, wall_ms, is_mixed) {
@@ -127,13 +156,26 @@ impl ShardHost {
             }
         }
 
+        self.end_turn(now, address, activation, EndedTurn { source, result: *result, charge });
+    }
+
+    /// Adds the result of a turn to the next commit, which has the space for it.
+    fn end_turn(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        turn: EndedTurn,
+    ) {
+        let EndedTurn { source, result, charge } = turn;
+        let wall_ms = self.wall_ms(now);
         activation.last_used = now;
+
         let has_succeeded = result.is_ok();
-        let own =
-            (*result).as_ref().ok().and_then(|changes| changes.outcome.actions.rows.as_deref());
+        let own = result.as_ref().ok().and_then(|changes| changes.outcome.actions.rows.as_deref());
         let parks = own.is_some_and(|own| own.parks);
         let wakes = own.is_some_and(|own| own.wakes);
-        match (source, *result) {
+        match (source, result) {
             (TurnSource::Call(call), Ok(changes)) if parks => {
                 self.apply(address, activation, changes, wall_ms);
                 activation.parked.push_back(call);
@@ -364,6 +406,9 @@ impl ShardHost {
             self.change(now, address, |host, activation| {
                 let Some(changes) = activation.committing.take() else { return };
                 host.quotas.settle(address, changes.growth, true);
+                if let Some(pass) = &mut activation.upkeep {
+                    pass.note_commit();
+                }
                 if !changes.background.is_empty() {
                     host.clear_problem(address, activation);
                 }
@@ -564,7 +609,7 @@ fn needed_space(
             .map_or_else(|| activation.record().data_len(), |changes| changes.data_len),
         messages_len: changes.map_or(0, |changes| changes.messages_len),
         client: None,
-        overflows_early: false,
+        overflows_early: !is_mixed,
     };
 
     match source {
@@ -578,9 +623,6 @@ fn needed_space(
             }
             needed.record_len += stored_len(attempt, &reply_of(result));
             needed.client = Some(attempt.id.client);
-            // Users have many sessions, which each commit would write again. So their replies move to rows before the record
-            // is full, unless the kind has a host of release 0.2.0, which would not find them there.
-            needed.overflows_early = attempt.user.is_some() && !is_mixed;
         }
         _ if changes.is_some_and(|changes| changes.has_rows) => {}
         _ => return None,

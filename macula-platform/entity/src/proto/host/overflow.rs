@@ -1,10 +1,10 @@
-//! Stored replies that do not fit into the record of their entity: their move to rows, their lookup, and their deletion.
+//! Stored replies beyond the newest ones: their move from the record to rows, and their lookup. The upkeep deletes them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::activation::Activation;
+use super::activation::{Activation, CALL_ROWS};
 use super::messages::{ActivationId, Output, RangePurpose};
 use crate::address::EntityAddress;
 use crate::error::Error;
@@ -17,14 +17,12 @@ use crate::store::RowPage;
 /// Maximum length of the state, reminders, messages and replies in one commit. The rest is for keys and failures.
 pub(super) const COMMIT_DATA_LEN_MAX: usize = COMMIT_LEN_MAX - (56 << 10);
 
-/// Length of the replies that stay in a record which has overflowed, in bytes. Each commit writes them again.
+/// Length of the replies that stay in a record, in bytes. Each commit writes them again, but a session there saves a read for
+/// each call of its client.
 const KEPT_LEN: usize = 32 << 10;
 
-/// Number of rows that one call can need for its outcome: that of its key, and that of its client.
-const CALL_ROWS: usize = 2;
-
-/// Minimum time between two collections, in milliseconds.
-const COLLECT_INTERVAL_MS: u64 = 60_000;
+/// Length of the replies with a key among them, in bytes. A key is seldom used again, so few are worth their writes.
+const KEPT_KEYED_LEN: usize = 1 << 10;
 
 /// Space that the result of a turn needs, in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -33,7 +31,7 @@ pub(super) struct NeededSpace {
     pub(super) messages_len: usize,
     /// Client whose session the turn changes.
     pub(super) client: Option<u64>,
-    /// True if replies move to rows before the record is full. Users have far more sessions than nodes have.
+    /// True if replies move to rows before the record is full.
     pub(super) overflows_early: bool,
 }
 
@@ -44,28 +42,9 @@ pub(super) struct ReplyRows {
     known: BTreeMap<String, Option<Bytes>>,
     /// Key of the read in flight.
     reading: Option<String>,
-    collection: Option<Box<ReplyCollection>>,
-}
-
-/// Pass over the rows of an entity, which deletes the expired ones.
-#[derive(Debug, Default)]
-struct ReplyCollection {
-    began_ms: u64,
-    /// True if all rows had expired when the pass began.
-    is_last: bool,
-    /// First key of the next page; `None` after the last page.
-    next: Option<String>,
-    is_reading: bool,
-    expired: Vec<String>,
-    /// Rows that are newer than the current page shows.
-    rewritten: BTreeSet<String>,
 }
 
 impl ReplyRows {
-    pub(super) const fn is_collecting(&self) -> bool {
-        self.collection.is_some()
-    }
-
     /// Ends the read of one row. `page` is `None` if the read has failed.
     pub(super) fn finish_read(&mut self, page: Option<RowPage>) {
         if let Some((key, mut page)) = self.reading.take().zip(page) {
@@ -74,36 +53,9 @@ impl ReplyRows {
         }
     }
 
-    /// Ends the read of a page of the collection. `page` is `None` if the read has failed.
-    pub(super) fn finish_page(&mut self, page: Option<RowPage>) {
-        let Some(collection) = &mut self.collection else { return };
-        let Some(page) = page else {
-            // The default has no next page, so `collect` ends the pass. Its time is zero, at which no row had expired. So the
-            // record keeps its note of the rows, and gets the time of another pass.
-            **collection = ReplyCollection::default();
-            return;
-        };
-
-        // A row that cannot be decoded may have a valid reply for as long as any other row.
-        let is_expired = |value: &Bytes| match EntityRecord::from_reply_row(value) {
-            Some(row) => {
-                row.replies_until_ms().is_none_or(|until_ms| until_ms <= collection.began_ms)
-            }
-            None => collection.is_last,
-        };
-
-        collection.next = page.next_key();
-        let expired = page.rows.into_iter().filter(|(_, value)| is_expired(value));
-        collection.expired = expired.map(|(key, _)| key).collect();
-        collection.is_reading = false;
-    }
-
-    fn note_write(&mut self, key: &str, value: Option<&Bytes>) {
+    pub(super) fn note_write(&mut self, key: &str, value: Option<&Bytes>) {
         if self.known.contains_key(key) || self.reading.as_deref() == Some(key) {
             self.known.insert(key.to_owned(), value.cloned());
-        }
-        if let Some(collection) = &mut self.collection {
-            collection.rewritten.insert(key.to_owned());
         }
     }
 }
@@ -131,10 +83,7 @@ pub(super) fn look_up(
     let mut found = EntityRecord::default();
     for key in keys {
         // A write that is not committed is newer than anything that the store has returned.
-        let written = activation
-            .uncommitted()
-            .flat_map(|changes| &changes.rows)
-            .find(|(known, _)| *known == key);
+        let written = activation.uncommitted_rows().find(|(known, _)| *known == key);
         let written = written.map(|(_, value)| value);
         let Some(value) = written.or_else(|| activation.reply_rows.known.get(&key)).cloned() else {
             activation.reply_rows.reading = Some(key.clone());
@@ -168,7 +117,7 @@ pub(super) fn would_begin(record: &EntityRecord, needed: NeededSpace) -> bool {
     record.overflow.is_none() && needed.record_len + record.replies_len() > RECORD_LEN_MAX
 }
 
-/// Moves the oldest replies to rows, if the record is full or was so. Returns false if a commit has to come first.
+/// Moves the oldest replies to rows. Returns false if a commit has to come first.
 pub(super) fn make_space(
     address: &EntityAddress,
     activation: &mut Activation,
@@ -178,7 +127,8 @@ pub(super) fn make_space(
     let fits = |len| needed.record_len + len <= RECORD_LEN_MAX;
     let keeps_all = activation.record().overflow.is_none() && !needed.overflows_early;
     // Replies move once they have twice the length that stays, so that not each call has to move one.
-    if fits(len) && (keeps_all || len <= 2 * KEPT_LEN) {
+    let mut keyed_len = activation.record().keyed_replies_len();
+    if fits(len) && (keeps_all || (len <= 2 * KEPT_LEN && keyed_len <= 2 * KEPT_KEYED_LEN)) {
         return activation.record().overflow.is_none() || fits_commit(activation, needed, len);
     }
 
@@ -186,11 +136,14 @@ pub(super) fn make_space(
     let own = needed.client.map(ReplyKey::Client);
     let others = activation.record().oldest_replies().filter(|key| Some(key) != own.as_ref());
     let mut others = others.peekable();
-    while (len > KEPT_LEN || !fits(len))
-        && has_spare_row(activation)
+    while (len > KEPT_LEN || keyed_len > KEPT_KEYED_LEN || !fits(len))
+        && activation.pending.has_spare_row()
         && let Some(key) = others.next()
     {
-        len -= move_reply(address, activation, &key, usize::MAX);
+        let moved_len = move_reply(address, activation, &key, usize::MAX);
+        len -= moved_len;
+        // The replies with a key move first.
+        keyed_len = keyed_len.saturating_sub(moved_len);
     }
 
     // If no other reply is left, `move_excess` moves the new outcome itself.
@@ -218,55 +171,6 @@ pub(super) fn move_excess(address: &EntityAddress, activation: &mut Activation) 
     }
 }
 
-/// Does the next steps of the collection, if one is due.
-pub(super) fn collect(
-    id: &ActivationId,
-    activation: &mut Activation,
-    wall_ms: u64,
-    outputs: &mut VecDeque<Output>,
-) {
-    let Some(ReplyOverflow { until_ms, collect_ms }) = activation.record().overflow else { return };
-    let mut pass = match activation.reply_rows.collection.take() {
-        Some(running) => running,
-        None if collect_ms <= wall_ms => Box::new(ReplyCollection {
-            began_ms: wall_ms,
-            is_last: until_ms <= wall_ms,
-            next: Some(rows::replies(&id.address)),
-            ..ReplyCollection::default()
-        }),
-        None => return,
-    };
-
-    while !pass.expired.is_empty()
-        && has_spare_row(activation)
-        && let Some(key) = pass.expired.pop()
-    {
-        if !pass.rewritten.contains(&key) {
-            activation.pending.set_row(key, None);
-        }
-    }
-
-    let is_page_done = pass.expired.is_empty() && !pass.is_reading;
-    if is_page_done {
-        if pass.next.is_none() {
-            let collect_ms =
-                wall_ms + COLLECT_INTERVAL_MS.max(until_ms.saturating_sub(wall_ms) / 2);
-            // The pass has deleted the rows that had expired when it began.
-            let has_rows_left = until_ms > pass.began_ms;
-            activation.record_mut().overflow =
-                has_rows_left.then_some(ReplyOverflow { until_ms, collect_ms });
-            return;
-        }
-
-        // The next page may show an expired value of a row whose new value is not committed yet.
-        let written = activation.uncommitted().flat_map(|changes| &changes.rows);
-        pass.rewritten = written.map(|(key, _)| key.clone()).collect();
-        pass.is_reading = true;
-        outputs.push_back(Output::range(RangePurpose::Replies(id.clone()), pass.next.take()));
-    }
-    activation.reply_rows.collection = Some(pass);
-}
-
 /// Moves one entry to its row, and returns its length.
 fn move_reply(
     address: &EntityAddress,
@@ -277,19 +181,19 @@ fn move_reply(
     let record = activation.record_mut();
     let row = record.take_reply(key, session_len_max);
     let until_ms = row.replies_until_ms().unwrap_or_default();
-    let first = ReplyOverflow { until_ms, collect_ms: until_ms };
+    let first = ReplyOverflow { until_ms, collect_ms: until_ms, has_only_keys: true };
     let overflow = record.overflow.get_or_insert(first);
     overflow.until_ms = overflow.until_ms.max(until_ms);
+    overflow.has_only_keys &= matches!(key, ReplyKey::Once(_));
 
     let key = row_key(address, key);
     let value = row.to_row();
     activation.reply_rows.note_write(&key, value.as_ref());
+    if let Some(pass) = &mut activation.upkeep {
+        pass.note_write(&key);
+    }
     activation.pending.set_row(key, value);
     row.replies_len()
-}
-
-fn has_spare_row(activation: &Activation) -> bool {
-    activation.pending.has_capacity() && activation.pending.spare_rows() > CALL_ROWS
 }
 
 fn row_key(address: &EntityAddress, key: &ReplyKey) -> String {

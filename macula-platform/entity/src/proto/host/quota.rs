@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
-use crate::rows::usage::TenantMeasurement;
+use crate::rows::usage::{TenantMeasurement, signed};
 
 /// A host measures a tenant again when it has added this fraction of the quota.
 const SLACK_DIVISOR: i64 = 16;
@@ -191,9 +191,4 @@ impl TenantQuotas {
         let counts = growth != 0 && self.applies_to(address);
         counts.then(|| self.tenants.entry(address.tenant().to_owned()).or_default())
     }
-}
-
-/// Converts a length into a growth.
-pub(super) fn signed(len: usize) -> i64 {
-    i64::try_from(len).unwrap_or(i64::MAX)
 }

@@ -11,13 +11,13 @@ use std::task::{Poll, ready};
 use std::time::Instant;
 
 use super::activation::{Activation, WaitingCall};
-use super::quota::{QuotaLimit, TenantQuotas, signed};
+use super::quota::{QuotaLimit, TenantQuotas};
 use super::turn_changes::{TurnResult, reply_of};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::rows::record::replies::{discarded_outcome, keyed_len, outcome_len};
 use crate::rows::record::{ENTRY_OVERHEAD, EntityRecord};
-use crate::rows::usage;
+use crate::rows::usage::{self, signed};
 
 /// Growth that the reply to a deletion may cause beyond all limits, in bytes. A tenant at its quota gets no new entities, so the
 /// number of such replies is bounded.

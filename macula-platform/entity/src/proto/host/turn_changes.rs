@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 
 use super::activation::{Activation, TurnSource};
 use super::overflow::COMMIT_DATA_LEN_MAX;
-use super::quota::signed;
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::limits::{RECORD_LEN_MAX, REMINDERS_MAX};
+use crate::limits::{MESSAGES_MAX, RECORD_LEN_MAX, REMINDERS_MAX, REQUEST_LEN_MAX};
+use crate::rows::own::{RowActions, RowWrite};
 use crate::rows::record::failures::EntityWork;
+use crate::rows::record::inventory::JournalPhase;
 use crate::rows::record::{ReminderEntry, advance_reminder, data_len};
-use crate::rows::{self, usage};
+use crate::rows::usage::{self, signed};
+use crate::rows::{self, journal};
 use crate::turn::TurnOutcome;
 
 pub(super) type TurnResult = Result<TurnChanges, Error>;
@@ -21,6 +23,8 @@ pub(super) struct TurnChanges {
     /// Reminders after the turn, if they differ from those before.
     reminders: Option<BTreeMap<String, ReminderEntry>>,
     is_volatile: bool,
+    /// Rows of the journal that are in no commit yet; `None` if the turn needs no journal.
+    journal: Option<Vec<RowWrite>>,
     /// True if the turn has changed something that is stored.
     pub(super) has_rows: bool,
     /// Length of the state and the reminders after the turn.
@@ -38,10 +42,11 @@ impl TurnChanges {
         address: &EntityAddress,
         activation: &Activation,
         source: &TurnSource,
-        outcome: TurnOutcome,
+        mut outcome: TurnOutcome,
         is_volatile: bool,
         wall_ms: u64,
     ) -> Result<Self, Error> {
+        let journal = take_journal(address, activation, &mut outcome);
         let record = activation.record();
         let actions = &outcome.actions;
         if let Some(error) = &actions.error {
@@ -66,8 +71,7 @@ impl TurnChanges {
         let sent = actions.messages.iter();
         let sent_len: usize =
             sent.map(|(to, message)| usage::of_message(address, to, message.len())).sum();
-        let (_, own_rows_len) =
-            actions.rows.as_ref().map(|own| own.rows.written()).unwrap_or_default();
+        let own_rows_len = actions.rows.as_ref().map_or(0, |own| writes_len(address, own));
 
         let stored_len = usage::of_record(address.id(), record);
         // A turn deletes its entity by an expiry at the time zero.
@@ -79,21 +83,23 @@ impl TurnChanges {
         };
         let is_deletion = stored_len > 0 && kept_len == 0;
 
-        let growth = if let Some(own) = &actions.rows {
-            // Only the handler knows what the rows have replaced.
-            own.growth
+        // Only the handler knows what its rows have replaced.
+        let rows_growth = actions.rows.as_ref().map_or(0, |own| own.growth);
+        let growth = if activation.policy.has_own_rows {
+            rows_growth
         } else if is_relabel {
             // A tenant at its quota must not keep the labels of its kind incomplete.
             0
         } else {
             let before = stored_len + handled_len(address, activation, source).unwrap_or(0);
-            signed(kept_len + sent_len) - signed(before)
+            signed(kept_len + sent_len) - signed(before) + rows_growth
         };
 
         let changes = Self {
             outcome,
             reminders,
             is_volatile,
+            journal,
             has_rows,
             data_len,
             messages_len: sent_len + own_rows_len,
@@ -143,6 +149,26 @@ impl TurnChanges {
         Ok(())
     }
 
+    /// Adds rows of the journal to the next commit. Returns true if that commit can also take the turn itself.
+    pub(super) fn write_journal(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+    ) -> bool {
+        let Some(journal) = &mut self.journal else { return true };
+        while activation.pending.has_spare_row()
+            && let Some((key, value)) = journal.pop()
+        {
+            if activation.record().rows.journal.is_none() {
+                activation.record_mut().rows.journal = Some(JournalPhase::Incomplete);
+            }
+            activation.pending.set_row(rows::own_rows(address) + &key, value);
+            activation.pending.frees_rows |= self.growth < 0;
+            activation.pending.adds_data |= self.growth > 0;
+        }
+        journal.is_empty() && activation.pending.has_capacity()
+    }
+
     /// Changes the entity in memory, and returns the publications of the turn.
     pub(super) fn apply(
         self,
@@ -158,12 +184,23 @@ impl TurnChanges {
         }
 
         if let Some(own) = actions.rows {
-            // For a kind that works in a full store, the seal marks a commit without such growth as a deletion.
-            activation.pending.adds_data |= own.growth > 0;
-            for (key, value) in own.rows.into_writes() {
-                activation.pending.set_row(key, value);
+            let prefix = rows::own_rows(address);
+            for (key, value) in own.writes {
+                activation.pending.set_row([&*prefix, &key].concat(), value);
+            }
+            if !own.created.is_empty() || !own.garbage.is_empty() {
+                let inventory = &mut activation.record_mut().rows;
+                inventory.collections.extend(own.created);
+                inventory.garbage.extend(own.garbage);
             }
         }
+        if self.journal.is_some() {
+            activation.record_mut().rows.journal = Some(JournalPhase::Valid);
+        }
+        if !activation.record().rows.is_empty() && self.growth < 0 {
+            activation.pending.frees_rows = true;
+        }
+        activation.pending.adds_data |= self.growth > 0;
 
         if let Some(labels) = actions.labels {
             let mut writes = Vec::new();
@@ -179,7 +216,7 @@ impl TurnChanges {
 
         match state {
             Some(state) if self.is_volatile => activation.volatile_state = Some(state),
-            Some(state) => activation.record_mut().state = Some(state),
+            Some(state) => activation.record_mut().set_state(Some(state)),
             None => {}
         }
         if let Some(expires_ms) = actions.expiry
@@ -204,6 +241,26 @@ impl TurnChanges {
 /// Returns the outcome that the caller of a turn gets.
 pub(super) fn reply_of(result: &TurnResult) -> Result<bytes::Bytes, Error> {
     result.as_ref().map(|changes| changes.outcome.reply.clone()).map_err(Clone::clone)
+}
+
+/// Moves the writes of a turn into a journal if they exceed the part of a commit that they share with its messages.
+fn take_journal(
+    address: &EntityAddress,
+    activation: &Activation,
+    outcome: &mut TurnOutcome,
+) -> Option<Vec<RowWrite>> {
+    let own = outcome.actions.rows.as_mut().filter(|_| !activation.policy.has_own_rows)?;
+    let count = own.writes.len() + outcome.actions.messages.len();
+    if count <= MESSAGES_MAX && writes_len(address, own) <= REQUEST_LEN_MAX {
+        return None;
+    }
+    Some(journal::pack(std::mem::take(&mut own.writes)))
+}
+
+fn writes_len(address: &EntityAddress, own: &RowActions) -> usize {
+    let keys_len: usize = own.writes.keys().map(String::len).sum();
+    let values_len: usize = own.writes.values().flatten().map(bytes::Bytes::len).sum();
+    own.writes.len() * usage::of_own_row(address, "") + keys_len + values_len
 }
 
 /// Returns the bytes of the tenant's quota that the handled message frees.

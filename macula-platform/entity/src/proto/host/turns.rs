@@ -4,6 +4,7 @@
 //! committed record, because no caller holds back its effects. The repair of an operator comes before all waiting work,
 //! and needs no actor.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::deadline_after;
@@ -12,13 +13,14 @@ use super::activation::{
     Activation, ActorPhase, CurrentTurn, HeldReply, LoadPhase, TurnSource, WaitingCall,
 };
 use super::messages::{ActivationId, Output, RangePurpose};
+use super::upkeep::{UpkeepPass, UpkeepTask};
 use super::{ShardHost, Timer, overflow, reply_quota};
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
 use crate::rows::own::OwnRows;
 use crate::rows::record::failures::EntityWork;
-use crate::rows::record::{encode, is_ahead};
-use crate::rows::{self, usage};
+use crate::rows::record::{EXPIRED_LEN_MAX, encode, is_ahead};
+use crate::rows::{self, reference};
 use crate::store::RowPage;
 use crate::turn::{CommitBarrier, EntityTurn, TurnOutcome};
 use crate::wire::repair::{DROPS_MAX, EntityRepair};
@@ -55,6 +57,9 @@ impl ShardHost {
         let Some((slot, mut activation)) = self.activations.lend(address, number) else { return };
         change(self, &mut activation);
         let end = self.step(now, address, &mut activation);
+        if activation.pending.has_record() {
+            activation.record_mut().plan_cleanup(self.wall_ms(now));
+        }
         if !activation.pending.is_empty() && activation.committing.is_none() {
             self.commits.enqueue(address, &mut activation);
         }
@@ -99,8 +104,7 @@ impl ShardHost {
         let id = ActivationId { address: address.clone(), number: activation.number };
         let wall_ms = self.wall_ms(now);
         if activation.load == LoadPhase::Done {
-            // The collection deletes expired replies that have moved from the record to rows of their own.
-            overflow::collect(&id, activation, wall_ms, &mut self.outputs);
+            self.advance_upkeep(now, &id, activation);
             while activation.running.is_none()
                 && activation.pending.has_capacity()
                 && self.start_turn(now, &id, activation)
@@ -112,6 +116,53 @@ impl ShardHost {
         }
 
         self.schedule(now, wall_ms, address, activation)
+    }
+
+    /// Continues the work on an entity's rows that its record asks for.
+    fn advance_upkeep(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) {
+        let urgent = UpkeepTask::urgent(activation.record());
+        // The running turn is still writing its journal.
+        if urgent.is_some() && activation.running.is_some() {
+            return;
+        }
+        // Any other pass begins again later. A read in flight has to end first, or the new pass would get its page.
+        activation
+            .upkeep
+            .take_if(|pass| !pass.is_reading() && urgent.is_some_and(|task| task != pass.task));
+
+        let wall_ms = self.wall_ms(now);
+        let mut last = None;
+        loop {
+            let mut pass = match activation.upkeep.take() {
+                Some(running) => running,
+                None => {
+                    let Some(task) = UpkeepTask::next(activation.record(), last, wall_ms) else {
+                        return;
+                    };
+                    let commits = activation.uncommitted().filter(|changes| !changes.is_empty());
+                    Box::new(UpkeepPass::new(task, &id.address, commits.count()))
+                }
+            };
+
+            while activation.pending.has_spare_row()
+                && let Some((key, value)) = pass.poll_write()
+            {
+                activation.reply_rows.note_write(&key, value.as_ref());
+                activation.pending.set_row(key, value);
+                activation.pending.frees_rows = true;
+            }
+
+            if !pass.is_done() {
+                if let Some(keys) = pass.poll_read(now, activation.uncommitted_rows()) {
+                    self.outputs
+                        .push_back(Output::range(RangePurpose::Upkeep(id.clone(), keys), None));
+                }
+                activation.upkeep = Some(pass);
+                return;
+            }
+            pass.task.finish(activation.record_mut(), wall_ms);
+            last = Some(pass.task);
+        }
     }
 
     /// Counts an entity as busy or idle, and sets its timer. Returns the reason if the entity has to leave memory.
@@ -137,7 +188,7 @@ impl ShardHost {
             || is_starting
             || awaits_clock
             || activation.inbox.is_reading()
-            || activation.reply_rows.is_collecting()
+            || activation.upkeep.is_some()
             || activation.has_unfinished_work()
             || !activation.calls.is_empty();
         if is_busy {
@@ -183,6 +234,7 @@ impl ShardHost {
         let dues = activation.record().due_times_ms().chain(retries);
         dues.map(move |due| self.instant_of(now, due))
             .chain(activation.inbox.retry_at())
+            .chain(activation.upkeep.as_ref().and_then(|pass| pass.retry_at()))
             .chain(activation.calls.front().map(|call| call.deadline))
             .chain(activation.parked.front().map(|call| call.deadline))
     }
@@ -263,8 +315,15 @@ impl ShardHost {
                 }
                 activation.reply_rows.finish_read(result.ok());
             }),
-            RangePurpose::Replies(id) => self.change_current(now, &id, |_, activation| {
-                activation.reply_rows.finish_page(result.ok());
+            RangePurpose::Upkeep(id, _) => self.change_current(now, &id, |host, activation| {
+                let Some(pass) = &mut activation.upkeep else { return };
+                let Ok(page) = result else { return pass.fail_read(now) };
+                if let Err(error) = pass.finish_read(&id.address, page) {
+                    pass.fail_read(now);
+                    let reason =
+                        format!("its journal is damaged, so restore or delete it: {error}");
+                    host.set_problem(now, &id.address, reason);
+                }
             }),
             // A failed read ends the sweep as an empty page does. Sweeps are periodic, so the next one finds the messages.
             RangePurpose::Inboxes(kind) => self.on_inboxes(now, kind, &result.unwrap_or_default()),
@@ -282,6 +341,10 @@ impl ShardHost {
 
         if activation.calls.front().is_some_and(|call| call.attempt.is_repair()) {
             return self.start_call(now, id, activation);
+        }
+
+        if activation.record().rows.blocks_turns() {
+            return false;
         }
 
         let next = activation.next_background(wall_ms);
@@ -443,6 +506,13 @@ impl ShardHost {
             if is_volatile { &activation.volatile_state } else { &activation.record().state };
         let number = self.numbers.next();
         let call = source.call();
+
+        // A followed request must change nothing, not even the place of entries.
+        let may_add_rows = !is_volatile
+            && call.is_none_or(|call| call.attempt.follower.is_none())
+            && self.mixed_kinds.allows_extended(address.kind());
+        let free_collections = if may_add_rows { activation.record().rows.free_count() } else { 0 };
+
         let turn = EntityTurn {
             address: address.clone(),
             message,
@@ -453,14 +523,8 @@ impl ShardHost {
             },
             barrier: CommitBarrier::default(),
             user: call.and_then(|call| call.attempt.user.clone()),
-            rows: activation.policy.has_own_rows.then(|| {
-                let uncommitted = activation.uncommitted().flat_map(|changes| &changes.rows);
-                Box::new(OwnRows::new(
-                    rows::own_rows(address),
-                    uncommitted,
-                    self.commits.is_store_full(now),
-                ))
-            }),
+            rows: self.own_rows(now, address, activation),
+            free_collections,
             number,
             chain: call.map(|call| call.attempt.chain.clone()).unwrap_or_default(),
             deadline: call.map(|call| call.deadline),
@@ -470,6 +534,27 @@ impl ShardHost {
         activation.last_used = now;
         activation.running = Some(CurrentTurn { number, source, result: None });
         self.outputs.push_back(Output::Run(activation.number, Box::new(turn)));
+    }
+
+    /// Returns the rows that the next turn can read, if the entity has any.
+    fn own_rows(
+        &self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &Activation,
+    ) -> Option<Arc<OwnRows>> {
+        let collections = &activation.record().rows.collections;
+        if collections.is_empty() && !activation.policy.has_own_rows {
+            return None;
+        }
+
+        let overlooks = planted!(self.bug, crate::bug::EntityDefect::OverlooksUncommittedRows);
+        Some(Arc::new(OwnRows::new(
+            rows::own_rows(address),
+            collections.clone(),
+            activation.uncommitted_rows().filter(|_| !overlooks),
+            self.commits.is_store_full(now),
+        )))
     }
 
     /// Handles a repair, or queues it again and returns false.
@@ -513,6 +598,8 @@ impl ShardHost {
                 if activation.record().expires_ms.is_some_and(|at_ms| at_ms <= self.wall_ms(now)) {
                     outcome.actions.expire(None);
                 }
+                let current = activation.record().state.as_deref();
+                outcome.actions.error = reference::check_replacement(current, &state).err();
                 outcome.state = Some(state);
                 // No handler runs, so the owner derived the labels from the new state before it queued this call.
                 outcome.actions.labels = Some(call.attempt.labels.clone());
@@ -572,9 +659,15 @@ impl ShardHost {
             activation.shrink_record(|record| record.clear_history());
         }
 
+        if activation.record().cleanup_ms.is_some_and(|at| at <= wall_ms) {
+            activation.record_mut().cleanup_ms = None;
+            activation.prune_replies(wall_ms);
+            activation.pending.frees_rows = true;
+        }
+
         // A measurement of the tenant does not count these replies, and notifies the entity instead.
         if self.quotas.applies_to(address)
-            && activation.record().expired_replies_len(wall_ms) > usage::EXPIRED_LEN_MAX
+            && activation.record().expired_replies_len(wall_ms) > EXPIRED_LEN_MAX
         {
             activation.shrink_record(|record| record.prune(wall_ms));
         }

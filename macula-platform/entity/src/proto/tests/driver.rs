@@ -327,7 +327,8 @@ impl HostDriver {
                 match purpose {
                     RangePurpose::Inbox(id) => format!("inbox {}", id.address.id()),
                     RangePurpose::Dues { shard, .. } => format!("scan {}", self.shards[&shard]),
-                    RangePurpose::Reply(..) | RangePurpose::Replies(_) => "replies".to_owned(),
+                    RangePurpose::Reply(..) => "replies".to_owned(),
+                    RangePurpose::Upkeep(..) => "upkeep".to_owned(),
                     RangePurpose::Inboxes(_) => {
                         self.sweeps += 1;
                         return None;

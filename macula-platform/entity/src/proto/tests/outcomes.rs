@@ -153,8 +153,11 @@ fn large_replies_to_many_callers_refuse_no_call() {
 #[test]
 fn collection_of_replies_does_not_change_the_indexed_time_of_a_reminder() {
     let mut record = super::driver::reminder(9);
-    record.overflow =
-        Some(crate::rows::record::replies::ReplyOverflow { until_ms: 5, collect_ms: 5 });
+    record.overflow = Some(crate::rows::record::replies::ReplyOverflow {
+        until_ms: 5,
+        collect_ms: 5,
+        has_only_keys: false,
+    });
     assert_eq!(record.due_ms(), Some(9));
 }
 

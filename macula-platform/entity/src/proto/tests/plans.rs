@@ -30,6 +30,7 @@ pub(super) fn table(hosts: &[TableHost]) -> KindTable {
             version: version.to_owned(),
             is_leaving,
             takes_batches: true,
+            reads_extended: true,
             ..HostOffer::default()
         };
         table.hosts.insert(node, HostEntry { offer, lease, joined: lease });

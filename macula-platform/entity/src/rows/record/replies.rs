@@ -1,6 +1,6 @@
 //! Replies that an entity stores, so that a repeated call is not handled again.
 //!
-//! The replies are in the record while they fit. Then the oldest ones move to rows of their own, each a record with one entry.
+//! The newest replies are in the record. The older ones move to rows of their own, each a record with one entry.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,12 @@ use crate::wire::{CallAttempt, RequestDigest};
 
 /// Outcome that replaces a reply which fits into no row, or not into the quota of its tenant.
 const DISCARDED: &str = "the reply was too long to be stored";
+
+/// Outcome that replaces the replies of a deleted entity.
+const ERASED: &str = "the entity was deleted, together with its reply";
+
+/// Minimum time between two passes that delete expired rows, in milliseconds.
+const COLLECT_INTERVAL_MS: u64 = 60_000;
 
 /// Identity of an entry. Its text is part of the key of its row.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
@@ -32,6 +38,17 @@ pub(crate) struct ReplyOverflow {
     pub(crate) until_ms: u64,
     /// Time at which expired rows are deleted next.
     pub(crate) collect_ms: u64,
+    /// True if no row has a session, so that a call without a key needs no read.
+    #[serde(default)]
+    pub(crate) has_only_keys: bool,
+}
+
+impl ReplyOverflow {
+    /// Returns the times after the deletion of the rows that had expired at `began_ms`; `None` if no row is left.
+    pub(crate) fn after_pass(self, began_ms: u64, now_ms: u64) -> Option<Self> {
+        let delay_ms = COLLECT_INTERVAL_MS.max(self.until_ms.saturating_sub(now_ms) / 2);
+        (self.until_ms > began_ms).then_some(Self { collect_ms: now_ms + delay_ms, ..self })
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,6 +183,23 @@ impl EntityRecord {
         Some(ENTRY_OVERHEAD + kept.sum::<usize>())
     }
 
+    /// Removes the replies with a key, and the content of all other outcomes. A retry of their calls is still not handled again.
+    pub(crate) fn erase_replies(&mut self) {
+        self.once.clear();
+        for outcome in self.sessions.values_mut().flat_map(|session| session.outcomes.values_mut())
+        {
+            *outcome = Err(Error::Unknown(ERASED.to_owned()));
+        }
+
+        self.rows.erases_replies = self.overflow.is_some();
+        self.cleanup_ms = None;
+    }
+
+    /// Returns an upper bound of the length of the replies with a key.
+    pub(crate) fn keyed_replies_len(&self) -> usize {
+        self.once.iter().map(|(key, keyed)| keyed_len(key, &keyed.request, &keyed.reply)).sum()
+    }
+
     /// Removes the replies whose time is over.
     pub(crate) fn prune(&mut self, now_ms: u64) {
         self.sessions.retain(|_, session| session.until_ms > now_ms);
@@ -199,7 +233,9 @@ impl EntityRecord {
     /// Returns the entries that may have the outcome of a call, and are not in the record.
     pub(crate) fn missing_replies(&self, call: &CallAttempt) -> Vec<ReplyKey> {
         let mut missing = Vec::new();
-        if !call.is_idempotent() && !self.sessions.contains_key(&call.id.client) {
+        let has_session_rows = self.overflow.is_some_and(|overflow| !overflow.has_only_keys);
+        if has_session_rows && !call.is_idempotent() && !self.sessions.contains_key(&call.id.client)
+        {
             missing.push(ReplyKey::Client(call.id.client));
         }
         if let Some(key) = &call.once

@@ -148,13 +148,22 @@ pub struct EntityExport {
     pub kind: String,
     /// The id.
     pub id: String,
+    /// Give the references to collections in place of their entries.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub references: bool,
 }
 
 impl Handler for EntityExport {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let Some(state) = read(call, &self.kind, &self.id).await?.state else {
+        let mut state = read(call, &self.kind, &self.id).await?.state;
+        if !self.references {
+            let address = EntityAddress::new(&self.kind, &self.id)?;
+            state = Box::pin(call.node.entities.export(&address)).await?;
+        }
+
+        let Some(state) = state else {
             let reason = "the entity has the default state of its kind, which is not stored";
             return Err(RequestFailure::new(ErrorCode::NotFound, reason));
         };

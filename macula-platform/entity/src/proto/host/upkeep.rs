@@ -1,0 +1,234 @@
+//! Upkeep of the rows of an entity: all work on them that needs more than one commit.
+//!
+//! The record says which work is left, so the next owner continues it. Each task is a *pass*: the host reads a range of rows page
+//! by page, and turns each row into writes, which use the spare rows of the entity's commits. A pass can be repeated.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use macula_core::wire::BodyError;
+
+use crate::address::EntityAddress;
+use crate::limits::{SESSION_TTL, millis};
+use crate::rows::own::RowWrite;
+use crate::rows::record::EntityRecord;
+use crate::rows::record::inventory::{ALL_ENTRIES, JournalPhase};
+use crate::rows::reference::{entry_key, index_key};
+use crate::rows::{self, journal};
+use crate::store::RowPage;
+
+/// Time after which a failed read is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UpkeepTask {
+    /// Moves the writes of a valid journal to their rows, and deletes the journal.
+    Journal(JournalPhase),
+    /// Removes the content of stored replies, after the deletion of the entity.
+    EraseReplies,
+    /// Deletes the stored replies that had expired at a time. With `is_last`, all of them had.
+    ExpireReplies { at_ms: u64, is_last: bool },
+    /// Deletes the entries of a collection before an index.
+    Garbage { id: u64, end: u64 },
+}
+
+impl UpkeepTask {
+    /// Returns the task for which turns have to wait.
+    pub(super) const fn urgent(record: &EntityRecord) -> Option<Self> {
+        match record.rows.journal {
+            Some(phase) => Some(Self::Journal(phase)),
+            None if record.rows.erases_replies => Some(Self::EraseReplies),
+            None => None,
+        }
+    }
+
+    /// Returns the task that follows another one.
+    pub(super) fn next(record: &EntityRecord, last: Option<Self>, wall_ms: u64) -> Option<Self> {
+        if let Some(urgent) = Self::urgent(record) {
+            return Some(urgent);
+        }
+        if let Some(overflow) = record.overflow
+            && overflow.collect_ms <= wall_ms
+        {
+            let is_last = overflow.until_ms <= wall_ms;
+            return Some(Self::ExpireReplies { at_ms: wall_ms, is_last });
+        }
+
+        // The collections rotate, because a busy log can have new garbage after each pass.
+        let first = if let Some(Self::Garbage { id, .. }) = last { id.wrapping_add(1) } else { 0 };
+        let garbage = &record.rows.garbage;
+        let (&id, &end) = garbage.range(first..).chain(garbage).next()?;
+        Some(Self::Garbage { id, end })
+    }
+
+    /// Removes the task from the record, after its last write.
+    pub(super) fn finish(self, record: &mut EntityRecord, wall_ms: u64) {
+        match self {
+            Self::Journal(_) => record.rows.journal = None,
+            Self::EraseReplies => {
+                record.rows.erases_replies = false;
+                // Only sessions are left, and the record must not outlast them by the longer life of keys.
+                if let Some(rows) = &mut record.overflow {
+                    rows.until_ms = rows.until_ms.min(wall_ms + millis(SESSION_TTL));
+                    rows.collect_ms = rows.until_ms;
+                }
+            }
+            Self::ExpireReplies { at_ms, .. } => {
+                record.overflow = record.overflow.and_then(|rows| rows.after_pass(at_ms, wall_ms));
+            }
+            Self::Garbage { id, end } => {
+                // The log may have dropped more entries during the pass.
+                if record.rows.garbage.get(&id) == Some(&end) {
+                    record.rows.garbage.remove(&id);
+                }
+            }
+        }
+    }
+
+    fn keys(self, address: &EntityAddress) -> Range<String> {
+        let prefix = match self {
+            Self::Journal(_) => rows::own_rows(address) + journal::PREFIX,
+            Self::EraseReplies | Self::ExpireReplies { .. } => rows::replies(address),
+            Self::Garbage { id, .. } => rows::own_rows(address) + &entry_key(id, ""),
+        };
+        let end = match self {
+            Self::Garbage { end, .. } if end != ALL_ENTRIES => prefix.clone() + &index_key(end),
+            _ => rows::end_of(&prefix),
+        };
+        prefix..end
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct UpkeepPass {
+    pub(super) task: UpkeepTask,
+    /// Number of commits that have to end before the first read, because they may add rows to the range.
+    awaited_commits: usize,
+    /// Keys that are still to be read; `None` after the last page.
+    unread: Option<Range<String>>,
+    is_reading: bool,
+    /// Time of the next read, if the last one has failed.
+    retry_at: Option<Instant>,
+    writes: VecDeque<RowWrite>,
+    /// Rows that are newer than the current page shows.
+    rewritten: BTreeSet<String>,
+}
+
+impl UpkeepPass {
+    pub(super) fn new(task: UpkeepTask, address: &EntityAddress, awaited_commits: usize) -> Self {
+        Self {
+            task,
+            awaited_commits,
+            unread: Some(task.keys(address)),
+            is_reading: false,
+            retry_at: None,
+            writes: VecDeque::new(),
+            rewritten: BTreeSet::new(),
+        }
+    }
+
+    pub(super) const fn is_reading(&self) -> bool {
+        self.is_reading
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.unread.is_none() && self.writes.is_empty()
+    }
+
+    pub(super) const fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    pub(super) const fn note_commit(&mut self) {
+        self.awaited_commits = self.awaited_commits.saturating_sub(1);
+    }
+
+    pub(super) fn note_write(&mut self, key: &str) {
+        self.rewritten.insert(key.to_owned());
+    }
+
+    pub(super) fn poll_write(&mut self) -> Option<RowWrite> {
+        std::iter::from_fn(|| self.writes.pop_front())
+            .find(|(key, _)| !self.rewritten.contains(key))
+    }
+
+    /// Returns the keys of which a page has to be read now.
+    pub(super) fn poll_read<'a>(
+        &mut self,
+        now: Instant,
+        uncommitted: impl Iterator<Item = &'a RowWrite>,
+    ) -> Option<Range<String>> {
+        self.retry_at.take_if(|at| *at <= now);
+        let waits = self.is_reading || self.awaited_commits > 0 || self.retry_at.is_some();
+        if waits || !self.writes.is_empty() {
+            return None;
+        }
+
+        let keys = self.unread.clone()?;
+        // The page may show the old value of a row whose new value is not committed yet.
+        self.rewritten = uncommitted.map(|(key, _)| key.clone()).collect();
+        self.is_reading = true;
+        Some(keys)
+    }
+
+    pub(super) fn fail_read(&mut self, now: Instant) {
+        self.is_reading = false;
+        self.retry_at = Some(now + RETRY_DELAY);
+        self.writes.clear();
+    }
+
+    /// Turns a page into writes. Fails if a journal is damaged.
+    pub(super) fn finish_read(
+        &mut self,
+        address: &EntityAddress,
+        page: RowPage,
+    ) -> Result<(), BodyError> {
+        let next = page.next_key();
+        for (key, value) in page.rows {
+            self.visit(address, key, &value)?;
+        }
+
+        self.is_reading = false;
+        self.unread = next.zip(self.unread.take()).map(|(next, keys)| next..keys.end);
+        Ok(())
+    }
+
+    fn visit(
+        &mut self,
+        address: &EntityAddress,
+        key: String,
+        row: &Bytes,
+    ) -> Result<(), BodyError> {
+        let new_value = match self.task {
+            UpkeepTask::Journal(JournalPhase::Valid) => {
+                let prefix = rows::own_rows(address);
+                for (key, value) in journal::unpack(row)? {
+                    self.writes.push_back((prefix.clone() + &key, value));
+                }
+                None
+            }
+            UpkeepTask::Journal(JournalPhase::Incomplete) | UpkeepTask::Garbage { .. } => None,
+            UpkeepTask::EraseReplies => {
+                EntityRecord::from_reply_row(row).and_then(|mut replies| {
+                    replies.erase_replies();
+                    replies.to_row()
+                })
+            }
+            UpkeepTask::ExpireReplies { at_ms, is_last } => {
+                let is_expired = match EntityRecord::from_reply_row(row) {
+                    Some(replies) => replies.replies_until_ms() <= Some(at_ms),
+                    // A row that cannot be decoded may have a valid reply for as long as any other row.
+                    None => is_last,
+                };
+                if !is_expired {
+                    return Ok(());
+                }
+                None
+            }
+        };
+        self.writes.push_back((key, new_value));
+        Ok(())
+    }
+}

@@ -1,0 +1,189 @@
+//! Collections and stored replies: their cost, their journal, their space, and their repairs.
+
+use macula_core::settings::{ms, secs};
+use macula_core::wire;
+use tokio::time::sleep;
+
+use super::account::{AccountOp, address, call, request, send};
+use super::cluster::{AccountCluster, ClusterSetup};
+use super::shelf::{Shelf, ShelfOp, run_ops};
+use crate::limits::{ENTRY_LEN_MAX, SESSION_TTL};
+use crate::{Config, EntityRepair, EntityRequest, Error, rows};
+
+const ID: &str = "acme/a";
+
+const fn push(count: u64) -> ShelfOp {
+    ShelfOp::Push { count, padding: 100 }
+}
+
+impl AccountCluster {
+    async fn small(hosts: usize, config: Config) -> Self {
+        Self::start(hosts, ClusterSetup { config, has_one_voter: true, ..ClusterSetup::default() })
+            .await
+    }
+
+    async fn shelf(&self, ops: &[ShelfOp]) -> Result<(), Error> {
+        run_ops(&self.caller, address(ID), 1, ops).await
+    }
+
+    fn count_rows(&self, part: &str) -> usize {
+        self.memory.rows.lock().keys().filter(|key| key.contains(part)).count()
+    }
+
+    fn record_len(&self) -> usize {
+        self.memory.rows.lock()[&rows::state(&address(ID))].len()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_to_a_long_log_reads_only_its_page_also_after_a_takeover() {
+    let mut cluster = AccountCluster::small(2, Config::default()).await;
+    cluster.shelf(&[push(1_000)]).await.unwrap();
+    cluster.shelf(&[ShelfOp::ReadAll]).await.unwrap();
+
+    cluster.rates.lock().rows_read = 0;
+    cluster.kill(cluster.owner(ID).await);
+    cluster.shelf(&[push(1), ShelfOp::ReadPage]).await.unwrap();
+    let rows_read = cluster.rates.lock().rows_read;
+    assert!(rows_read < 30, "{rows_read} rows were read");
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_request_is_atomic_whenever_its_owner_dies() {
+    let mut counts = Vec::new();
+    for delay_ms in (10..130).step_by(20) {
+        let mut cluster = AccountCluster::small(2, Config::default()).await;
+        cluster.shelf(&[push(1)]).await.unwrap();
+        let owner = cluster.owner(ID).await;
+        cluster.setup.faults.lock().delay = ms(10);
+
+        // The caller gives up, so only the next owner can finish or undo the work.
+        let large = [ShelfOp::Push { count: 200, padding: 6_000 }];
+        let (_, ()) = tokio::join!(
+            tokio::time::timeout(ms(delay_ms), cluster.shelf(&large)),
+            sleep(ms(delay_ms))
+        );
+        let has_journal = cluster.count_rows("journal/") > 0;
+        cluster.kill(owner);
+        sleep(secs(15)).await;
+
+        if has_journal {
+            counts.push(cluster.count_rows("/rows/"));
+        }
+        cluster.shelf(&[ShelfOp::ReadAll]).await.unwrap();
+    }
+    counts.dedup();
+    assert_eq!(counts, [1, 201]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_read_of_an_entry_repeats_the_call() {
+    let cluster = AccountCluster::small(1, Config::default()).await;
+    cluster.shelf(&[push(1)]).await.unwrap();
+
+    cluster.setup.faults.lock().failing = "range";
+    let mend = async {
+        sleep(ms(300)).await;
+        cluster.setup.faults.lock().failing = "";
+    };
+    let ops = [push(1), ShelfOp::ReadAll];
+    let (result, ()) = tokio::join!(cluster.shelf(&ops), mend);
+    assert_eq!(result, Ok(()));
+    assert_eq!(cluster.count_rows("/rows/"), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn entries_count_against_the_quota_until_they_are_dropped() {
+    let cluster =
+        AccountCluster::small(1, Config { tenant_quota_kib: 64, ..Config::default() }).await;
+    cluster.shelf(&[push(300)]).await.unwrap();
+    sleep(secs(2)).await;
+    assert!(matches!(cluster.shelf(&[push(300)]).await, Err(Error::Full(_))));
+    assert_eq!(cluster.count_rows("/rows/"), 300);
+
+    cluster.shelf(&[ShelfOp::KeepLast(1)]).await.unwrap();
+    sleep(secs(2)).await;
+    cluster.shelf(&[push(300), ShelfOp::ReadAll]).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_store_refuses_entries_and_lets_a_log_shrink() {
+    let cluster = AccountCluster::small(1, Config::default()).await;
+    let long = ShelfOp::Push { count: 1, padding: ENTRY_LEN_MAX };
+    assert!(matches!(cluster.shelf(&[long]).await, Err(Error::Full(_))));
+    cluster.shelf(&[push(100)]).await.unwrap();
+    sleep(secs(1)).await;
+
+    let used = cluster.memory.rows.lock().iter().map(|(key, row)| key.len() + row.len()).sum();
+    *cluster.memory.quota.lock() = Some(used);
+    for count in [10, 6_000] {
+        assert!(matches!(cluster.shelf(&[push(count)]).await, Err(Error::Full(_))));
+    }
+    cluster.shelf(&[ShelfOp::KeepLast(3), ShelfOp::ReadAll]).await.unwrap();
+    sleep(secs(1)).await;
+    assert_eq!(cluster.count_rows("/rows/"), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn export_has_the_entries_and_replace_refuses_an_outdated_reference() {
+    let cluster = AccountCluster::small(1, Config::default()).await;
+    let to = address(ID);
+    let replace = async |state| cluster.caller.repair(&to, EntityRepair::ReplaceState(state)).await;
+    let insert = ShelfOp::Insert { from: 0, count: 20, padding: 0 };
+    cluster.shelf(&[push(300), ShelfOp::KeepLast(290), insert]).await.unwrap();
+
+    let exported = cluster.caller.export(&to).await.unwrap().unwrap();
+    wire::decode::<Shelf>(&exported).unwrap().compare_all().await.unwrap();
+
+    let references = cluster.caller.stored(&to).await.unwrap().unwrap().state.unwrap();
+    replace(references.clone()).await.unwrap();
+    cluster.shelf(&[ShelfOp::ReadAll, push(1)]).await.unwrap();
+    assert!(matches!(replace(references).await, Err(Error::Conflict(_))));
+
+    replace(exported).await.unwrap();
+    cluster.shelf(&[ShelfOp::ReadAll, push(2)]).await.unwrap();
+    sleep(secs(1)).await;
+    assert_eq!(cluster.count_rows("/rows/"), 290 + 2 + 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_with_a_collection_does_not_decode_in_earlier_releases() {
+    #[derive(Default, serde::Deserialize)]
+    #[serde(default)]
+    struct EarlierRecord {
+        #[serde(rename = "stamp")]
+        _stamp: u64,
+    }
+
+    let cluster = AccountCluster::small(1, Config::default()).await;
+    for (op, decodes) in [(push(1), false), (ShelfOp::Clear, true)] {
+        cluster.shelf(&[op]).await.unwrap();
+        sleep(secs(1)).await;
+        let row = cluster.memory.rows.lock()[&rows::state(&address(ID))].clone();
+        assert_eq!(wire::decode::<EarlierRecord>(&row).is_ok(), decodes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_do_not_grow_the_record_and_expired_replies_leave_without_a_request() {
+    let cluster = AccountCluster::small(1, Config::default()).await;
+    // The index has this reminder as the entity's next work.
+    call(&cluster.caller, ID, AccountOp::Every { period_ms: 86_400_000 }).await.unwrap();
+    let bare_len = cluster.record_len();
+
+    let once = async |key: u32| {
+        let read = request(ID, &AccountOp::Read);
+        send(&cluster.caller, EntityRequest { once: Some(key.to_string()), ..read }).await.unwrap()
+    };
+    for key in 0..200 {
+        once(key).await;
+        assert!(cluster.record_len() < bare_len + 2_048);
+    }
+    call(&cluster.caller, ID, AccountOp::Append(1)).await.unwrap();
+    assert_eq!(once(0).await, (0, None));
+
+    *cluster.wall_start.lock() += 2 * SESSION_TTL;
+    sleep(secs(3)).await;
+    assert_eq!(cluster.count_rows("reply/"), 0);
+    assert!(cluster.record_len() < bare_len);
+}

@@ -5,6 +5,7 @@ pub(crate) mod keys;
 pub(crate) mod ownership;
 pub(crate) mod selection;
 
+use std::collections::VecDeque;
 use std::fmt::Debug;
 
 use bytes::Bytes;
@@ -12,6 +13,9 @@ use macula_core::network::BoxedFuture;
 
 use crate::error::EntityStoreError;
 use crate::limits::PAGE_ROWS;
+
+/// Length of the values in a page of [`last_rows`], in bytes. A single row may be longer.
+const PAGE_LEN_MAX: usize = 1 << 20;
 
 /// Result of an operation of a store.
 pub type StoreFuture<'a, T> = BoxedFuture<'a, Result<T, EntityStoreError>>;
@@ -30,6 +34,13 @@ pub trait EntityStore: Debug + Send + Sync {
 
     /// Returns at most `max` rows from `from` on and before `to`.
     fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage>;
+
+    /// Returns at most `max` of the last rows from `from` on and before `to`, in descending order.
+    ///
+    /// The last key of a page is the `to` of the next one. The provided form reads the whole range, in several operations.
+    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        Box::pin(last_rows(self, from, to, max))
+    }
 
     /// Writes all rows if all fences have their epochs, and none otherwise.
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()>;
@@ -106,6 +117,33 @@ pub struct StoreCommit {
     pub writes: Vec<(String, Option<Bytes>)>,
     /// True if the values are only the stored replies of deleted entities, which expire. A full store should take them.
     pub is_deletion: bool,
+}
+
+/// Finds the last rows of a range in a store that reads only forwards.
+pub(crate) async fn last_rows<S: EntityStore + ?Sized>(
+    store: &S,
+    from: String,
+    to: String,
+    max: usize,
+) -> Result<RowPage, EntityStoreError> {
+    let mut rows = VecDeque::new();
+    let mut len = 0;
+    let mut has_more = false;
+    let mut next = Some(from);
+    while let Some(from) = next {
+        let page = store.range(from, to.clone(), PAGE_ROWS).await?;
+        next = page.next_key();
+        for (key, value) in page.rows {
+            len += value.len();
+            rows.push_front((key, value));
+        }
+
+        while rows.len() > max || (len > PAGE_LEN_MAX && rows.len() > 1) {
+            len -= rows.pop_back().map_or(0, |(_, value)| value.len());
+            has_more = true;
+        }
+    }
+    Ok(RowPage { rows: rows.into(), has_more })
 }
 
 /// Reads all rows with a prefix, one page at a time.

@@ -19,6 +19,7 @@ mod ownership;
 mod quotas;
 mod repairs;
 mod shelf;
+mod reverse_ranges;
 mod stores;
 mod trials;
 mod views;

@@ -72,6 +72,12 @@ const RANGE: &str = "
         FROM (SELECT key, value FROM macula_entity_rows WHERE key >= $1 AND key < $2 ORDER BY key LIMIT $3) AS page) AS sums
     WHERE before < $4 ORDER BY sums.key";
 
+const RANGE_REV: &str = "
+    SELECT key, value, count FROM (
+        SELECT key, value, count(*) OVER () AS count, sum(length(value)) OVER (ORDER BY key DESC) - length(value) AS before
+        FROM (SELECT key, value FROM macula_entity_rows WHERE key >= $1 AND key < $2 ORDER BY key DESC LIMIT $3) AS page) AS sums
+    WHERE before < $4 ORDER BY sums.key DESC";
+
 const COMMIT: &str = "
     WITH held AS (
         SELECT 1 FROM macula_entity_fences AS fence
@@ -102,6 +108,38 @@ impl PostgresStore {
         let files =
             DatabaseFiles { url: url_file.to_owned(), authorities: ca_file.map(Path::to_owned) };
         Ok(Self(DatabasePool::new(PrimaryDialer::new(files)?, connections_max, TIMEOUT)))
+    }
+
+    fn page(
+        &self,
+        sql: &'static str,
+        from: String,
+        to: String,
+        max: usize,
+    ) -> StoreFuture<'_, RowPage> {
+        Box::pin(async move {
+            // One row more than wanted tells whether another page follows.
+            let limit = i64::try_from(max).unwrap_or(i64::MAX).saturating_add(1);
+            let values: &SqlValues<'_> = &[
+                (&from.as_bytes(), Type::BYTEA),
+                (&to.as_bytes(), Type::BYTEA),
+                (&limit, Type::INT8),
+                (&PAGE_LEN_MAX, Type::INT8),
+            ];
+            let found = self.read(sql, values).await?;
+
+            let mut page = RowPage::default();
+            for (row, number) in found.iter().take(max).zip(1..) {
+                let key = String::from_utf8_lossy(column(Some(row), 0)?).into_owned();
+                let value = Bytes::copy_from_slice(column(Some(row), 1)?);
+                page.rows.push((key, value));
+
+                // The count includes the rows that `PAGE_LEN_MAX` has cut off.
+                let row_count: i64 = column(Some(row), 2)?;
+                page.has_more = row_count > number;
+            }
+            Ok(page)
+        })
     }
 
     async fn write(&self, sql: &'static str, values: &SqlValues<'_>) -> Result<Vec<Row>, Error> {
@@ -142,29 +180,11 @@ impl EntityStore for PostgresStore {
     }
 
     fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
-        Box::pin(async move {
-            // One row more than wanted tells whether another page follows.
-            let limit = i64::try_from(max).unwrap_or(i64::MAX).saturating_add(1);
-            let values: &SqlValues<'_> = &[
-                (&from.as_bytes(), Type::BYTEA),
-                (&to.as_bytes(), Type::BYTEA),
-                (&limit, Type::INT8),
-                (&PAGE_LEN_MAX, Type::INT8),
-            ];
-            let found = self.read(RANGE, values).await?;
+        self.page(RANGE, from, to, max)
+    }
 
-            let mut page = RowPage::default();
-            for (row, number) in found.iter().take(max).zip(1..) {
-                let key = String::from_utf8_lossy(column(Some(row), 0)?).into_owned();
-                let value = Bytes::copy_from_slice(column(Some(row), 1)?);
-                page.rows.push((key, value));
-
-                // The count includes the rows that `PAGE_LEN_MAX` has cut off.
-                let row_count: i64 = column(Some(row), 2)?;
-                page.has_more = row_count > number;
-            }
-            Ok(page)
-        })
+    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        self.page(RANGE_REV, from, to, max)
     }
 
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {

@@ -114,6 +114,21 @@ impl EntityStore for MemoryStore {
         }))
     }
 
+    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        Box::pin(round_trip(move || {
+            let rows = self.rows.lock();
+            let mut found = rows
+                .range(..to)
+                .rev()
+                .take_while(|(key, _)| **key >= from)
+                .map(|(key, value)| (key.clone(), value.clone()));
+            Ok(RowPage {
+                rows: found.by_ref().take(max).collect(),
+                has_more: found.next().is_some(),
+            })
+        }))
+    }
+
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
         Box::pin(round_trip(move || {
             if commit.fences.iter().any(|(name, epoch)| self.fences.lock().get(name) != Some(epoch))
@@ -182,6 +197,17 @@ impl EntityStore for FaultyStore {
         self.run(|store| async move {
             store
                 .range(from, to, max)
+                .await
+                .inspect(|page| rates.lock().rows_read += page.rows.len())
+        })
+    }
+
+    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        let rates = Arc::clone(&self.1);
+        rates.lock().ranges.iter_mut().for_each(|ranges| ranges.push(from.clone()));
+        self.run(|store| async move {
+            store
+                .range_rev(from, to, max)
                 .await
                 .inspect(|page| rates.lock().rows_read += page.rows.len())
         })

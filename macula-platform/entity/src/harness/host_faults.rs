@@ -60,6 +60,10 @@ impl<S: EntityStore> EntityStore for WithFaults<Arc<S>> {
         self.run("range", self.0.range(from, to, max))
     }
 
+    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        self.run("range", self.0.range_rev(from, to, max))
+    }
+
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
         self.run("commit", self.0.commit(commit))
     }

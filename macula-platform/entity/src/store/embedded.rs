@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_platform_store::kv::command::{Compare, KvRejection, Txn, TxnCondition, TxnOp};
+use macula_platform_store::kv::command::{
+    Compare, KeyValue, KvRejection, Txn, TxnCondition, TxnOp,
+};
 use macula_platform_store::kv::limits::{
     HOSTED_ROWS, OPS_MAX, RESTORING, ROW_DELETION, ROW_FENCES,
 };
 use macula_platform_store::kv::{self, Consistency, Kv};
 
-use super::{EntityStore, RowPage, StoreCommit, StoreFuture};
+use super::{EntityStore, RowPage, StoreCommit, StoreFuture, last_rows};
 use crate::error::EntityStoreError;
 
 /// Time limit of an operation.
@@ -29,6 +31,14 @@ impl EmbeddedStore {
 
 fn key_of(prefix: &str, key: &str) -> Bytes {
     [prefix, key].concat().into()
+}
+
+fn rows_of(items: Vec<(Bytes, KeyValue)>, has_more: bool) -> RowPage {
+    let rows = items.into_iter().map(|(key, item)| {
+        let key = key.get(HOSTED_ROWS.len()..).unwrap_or_default();
+        (String::from_utf8_lossy(key).into_owned(), item.value)
+    });
+    RowPage { rows: rows.collect(), has_more }
 }
 
 impl From<kv::Error> for EntityStoreError {
@@ -71,11 +81,18 @@ impl EntityStore for EmbeddedStore {
             let from = key_of(HOSTED_ROWS, &from);
             let to = key_of(HOSTED_ROWS, &to);
             let page = self.0.range(from, Some(to), max, Consistency::Linearizable).await?;
-            let rows = page.items.into_iter().map(|(key, item)| {
-                let key = key.get(HOSTED_ROWS.len()..).unwrap_or_default();
-                (String::from_utf8_lossy(key).into_owned(), item.value)
-            });
-            Ok(RowPage { rows: rows.collect(), has_more: page.has_more })
+            Ok(rows_of(page.items, page.has_more))
+        })
+    }
+
+    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        Box::pin(async move {
+            let page =
+                self.0.range_rev(key_of(HOSTED_ROWS, &from), key_of(HOSTED_ROWS, &to), max).await?;
+            match page {
+                Some(page) => Ok(rows_of(page.items, page.has_more)),
+                None => last_rows(self, from, to, max).await,
+            }
         })
     }
 

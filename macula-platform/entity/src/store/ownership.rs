@@ -201,6 +201,10 @@ impl EntityStore for ClaimedStore {
         self.store.range(from, to, max)
     }
 
+    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        self.store.range_rev(from, to, max)
+    }
+
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
         self.store.commit(commit)
     }

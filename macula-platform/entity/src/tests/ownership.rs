@@ -36,6 +36,10 @@ impl EntityStore for Database {
         self.0.range(from, to, max)
     }
 
+    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+        self.0.range_rev(from, to, max)
+    }
+
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
         self.0.commit(commit)
     }

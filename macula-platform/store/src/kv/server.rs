@@ -320,9 +320,15 @@ impl StoreServer {
             KvRequest::Get { key, level, .. } => {
                 read(member, level, |state| read_key(state, &key)).await
             }
-            KvRequest::Range { from, to, max, level, .. } => {
+            KvRequest::Range { from, to, max, is_reverse, level, .. } => {
                 let max = usize::try_from(max).unwrap_or(PAGE_MAX);
-                let query = |state: &State| KvResponse::Page(state.range(&from, to.as_ref(), max));
+                let query = |state: &State| {
+                    if is_reverse {
+                        KvResponse::ReversePage(state.range_rev(&from, to.as_deref(), max))
+                    } else {
+                        KvResponse::Page(state.range(&from, to.as_ref(), max))
+                    }
+                };
                 read(member, level, query).await
             }
             KvRequest::Leases { query, .. } => {
@@ -554,7 +560,7 @@ fn len_of(response: &KvResponse) -> usize {
     match response {
         KvResponse::Applied(bytes) => bytes.len(),
         KvResponse::Got { item, .. } => item.as_ref().map_or(0, |item| item.value.len()),
-        KvResponse::Page(page) => {
+        KvResponse::Page(page) | KvResponse::ReversePage(page) => {
             page.items.iter().map(|(key, item)| item_len(key, Some(item))).sum()
         }
         KvResponse::Events(found) => found.events.iter().map(event_len).sum(),

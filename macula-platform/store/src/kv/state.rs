@@ -231,12 +231,21 @@ impl State {
     /// Returns the keys from `from` on, and before `to`: at most `max`, and as many as fit on a page.
     #[must_use]
     pub fn range(&self, from: &Bytes, to: Option<&Bytes>, max: usize) -> KeyPage {
+        let is_in_range = |item: &StoredItem| to.is_none_or(|to| item.key() < to.as_ref());
+        self.page_of(self.items.iter_from(from).take_while(is_in_range), max)
+    }
+
+    /// Returns the last keys of a [range](Self::range), in descending order.
+    pub(super) fn range_rev(&self, from: &[u8], to: Option<&[u8]>, max: usize) -> KeyPage {
+        self.page_of(self.items.iter_before(to).take_while(|item| item.key() >= from), max)
+    }
+
+    fn page_of(&self, found: impl Iterator<Item = StoredItem>, max: usize) -> KeyPage {
         let max = max.min(PAGE_MAX);
         let mut items = Vec::new();
         let mut len = 0;
         let mut has_more = false;
-        let is_in_range = |item: &StoredItem| to.is_none_or(|to| item.key() < to.as_ref());
-        for item in self.items.iter_from(from).take_while(is_in_range) {
+        for item in found {
             len += item.len();
             // The first item is returned at any size, so that a reader always advances.
             if items.len() >= max || (len > PAGE_LEN_MAX && !items.is_empty()) {

@@ -94,6 +94,9 @@ pub(super) enum KvRequest {
         from: Bytes,
         to: Option<Bytes>,
         max: u64,
+        /// True for a [`KvResponse::ReversePage`]. Voters of releases up to 0.3.0 ignore this, and send the first page.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_reverse: bool,
         level: Consistency,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         group: Option<MemberId>,
@@ -333,6 +336,8 @@ pub(super) enum KvResponse {
         revision: Revision,
     },
     Page(KeyPage),
+    /// Last keys of a range, in descending order.
+    ReversePage(KeyPage),
     Events(Events),
     Leases {
         leases: Vec<ListedLease>,

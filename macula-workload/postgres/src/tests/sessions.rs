@@ -82,6 +82,10 @@ async fn store_works_behind_a_pooler_in_transaction_mode() {
         assert_eq!(store.range(key.clone(), key + "0", 9).await.unwrap().rows.len(), 1);
     }))
     .await;
+    let all = stores[0].range(String::new(), "~".to_owned(), 1_000).await.unwrap();
+    let last = stores[0].range_rev(String::new(), "~".to_owned(), 2).await.unwrap();
+    assert_eq!(last.has_more, all.rows.len() > 2);
+    assert_eq!(last.rows, Vec::from_iter(all.rows.into_iter().rev().take(2)));
     assert_eq!(findings(&stores[0]).await, "");
     let id = "SELECT txid_current_if_assigned()";
     let rows = stores[0].0.run(async |it| it.read(id, &[]).await).await.unwrap();

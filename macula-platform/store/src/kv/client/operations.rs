@@ -77,8 +77,32 @@ impl Kv {
         if let Some(to) = &to {
             validate::prefix(to)?;
         }
-        let request = KvRequest::Range { from, to, max, level, group: None };
+        let request = KvRequest::Range { from, to, max, is_reverse: false, level, group: None };
         expected!(self.read(&request, level).await?, KvResponse::Page(page) => page)
+    }
+
+    /// Returns the last keys of a [range](Self::range) in descending order, or `None` if the voter's release cannot.
+    ///
+    /// # Errors
+    ///
+    /// [`Error`].
+    #[doc(hidden)]
+    pub async fn range_rev(
+        &self,
+        from: Bytes,
+        to: Bytes,
+        max: usize,
+    ) -> Result<Option<KeyPage>, Error> {
+        validate::prefix(&from)?;
+        validate::prefix(&to)?;
+        let max = validate::size(max);
+        let level = Consistency::Linearizable;
+        let request =
+            KvRequest::Range { from, to: Some(to), max, is_reverse: true, level, group: None };
+        match self.read(&request, level).await? {
+            KvResponse::Page(_) => Ok(None),
+            response => expected!(response, KvResponse::ReversePage(page) => Some(page)),
+        }
     }
 
     /// Returns the keys with a prefix, page by page. Each page is a separate linearizable read. The

@@ -90,6 +90,15 @@ impl ItemTable {
             .map(|packed| self.item(packed))
     }
 
+    /// Returns the items before a key, in descending order.
+    pub(super) fn iter_before<'a>(
+        &'a self,
+        to: Option<&'a [u8]>,
+    ) -> impl Iterator<Item = StoredItem> + 'a {
+        let end = to.map_or(Bound::Unbounded, Bound::Excluded);
+        self.keys.range::<_, [u8]>((Bound::Unbounded, end)).rev().map(|packed| self.item(packed))
+    }
+
     /// Returns all keys with their values.
     pub(super) fn views(&self) -> impl Iterator<Item = (&[u8], ItemView<'_>)> + Send {
         self.keys.iter().map(|packed| (std::borrow::Borrow::borrow(packed), self.view_of(packed)))

@@ -209,7 +209,14 @@ fn guarded_requests(lease: u64, revision: u64, follower: u8) -> Vec<KvRequest> {
     let commands = guarded_commands(&key, lease, revision);
     let mut requests = vec![
         get(),
-        KvRequest::Range { from: key.clone(), to: None, max: 9, level, group: None },
+        KvRequest::Range {
+            from: key.clone(),
+            to: None,
+            max: 9,
+            is_reverse: false,
+            level,
+            group: None,
+        },
         KvRequest::Events {
             prefix: key.clone(),
             after: 0,

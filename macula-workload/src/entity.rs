@@ -50,6 +50,7 @@ mod follower;
 pub mod generated;
 mod hosting;
 mod instance;
+mod labels;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -61,8 +62,9 @@ pub use hosting::Entities;
 #[doc(inline)]
 pub use macula_platform::entity::{
     Config, CopyReport, EntityAddress, EntityPage, EntityPlacement, EntityRepair, EntityRuntime,
-    Error, HostShards, InboxMessage, KindShards, KindStatus, LabelQuery, LabelValue, SessionCall,
-    ShardMove, StoredEntity, StoredFailure, StoredReminder, UnhostedKind, limits,
+    Error, HostShards, InboxMessage, KindShards, KindStatus, LabelPage, LabelQuery, LabelRow,
+    LabelValue, SessionCall, ShardMove, StoredEntity, StoredFailure, StoredReminder, UnhostedKind,
+    limits,
 };
 #[doc(inline)]
 pub use macula_platform::entity::{

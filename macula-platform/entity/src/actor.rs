@@ -28,6 +28,7 @@ use crate::config::KindOptions;
 use crate::error::{EntityStoreError, Error};
 use crate::kind::KindRuntime;
 use crate::labels::check::LabelChecker;
+use crate::labels::deploys::withdraw_changed_labels;
 use crate::limits::{HOST_INPUTS_MAX, PAGE_ROWS};
 use crate::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
 use crate::placement::directory::{TableView, owner_in};
@@ -335,12 +336,7 @@ impl HostEffects {
     fn apply_host(&mut self, output: host::Output) {
         match output {
             host::Output::Respond(responder, response) => responder.0(response),
-            host::Output::Acquire(fences) => {
-                self.use_store(
-                    |store| async move { store.acquire(fences).await },
-                    host::Input::Acquired,
-                );
-            }
+            host::Output::Acquire(fences) => self.acquire(fences),
             host::Output::Load(id) => {
                 let key = rows::state(&id.address);
                 self.use_store(
@@ -395,6 +391,17 @@ impl HostEffects {
             }
             host::Output::Report(report) => self.record(report),
         }
+    }
+
+    fn acquire(&mut self, fences: Vec<String>) {
+        let runtime = self.runtime.clone();
+        self.use_store(
+            |store| async move {
+                withdraw_changed_labels(&runtime, &*store, &fences).await?;
+                store.acquire(fences).await
+            },
+            host::Input::Acquired,
+        );
     }
 
     fn notify(&mut self, receivers: Vec<EntityAddress>) {

@@ -3,6 +3,7 @@
 pub(crate) mod sample;
 pub(crate) mod trials;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -23,6 +24,10 @@ use trials::StateTrials;
 pub(crate) struct LabelProgress {
     /// Revision of the last claim before the last complete check.
     pub(crate) checked: Revision,
+    /// Revision of the complete labels with which the program was last compared.
+    pub(crate) compared: Revision,
+    /// Names of those labels that the program derives differently, or not at all.
+    pub(crate) changed: BTreeSet<String>,
     /// Reason why the current check fails again and again.
     pub(crate) problem: Option<String>,
 }

@@ -72,8 +72,8 @@ pub use collection::{
 };
 pub use config::{Config, KindOptions, KindPolicy};
 pub use error::{EntityStoreError, Error};
-pub use label_value::LabelValue;
-pub use labels::query::{LabelQuery, find_by_label};
+pub use label_value::{LabelValue, StateLabels};
+pub use labels::query::{LabelPage, LabelQuery, LabelRow, find_by_label};
 pub use operator::adoption::{adopt_store, diagnose_store};
 pub use operator::copy::CopyReport;
 pub use operator::inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};

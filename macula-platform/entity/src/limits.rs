@@ -46,6 +46,12 @@ pub const LABELS_MAX: usize = 16;
 /// Maximum length of the name of a label together with its text, in bytes.
 pub const LABEL_LEN_MAX: usize = 512;
 
+/// Maximum number of the parts of a label's value.
+pub const LABEL_PARTS_MAX: usize = 6;
+
+/// Maximum length of the encoded summary of a label, in bytes.
+pub const LABEL_SUMMARY_LEN_MAX: usize = 1_024;
+
 /// Time without a notice after which a follower reads again, because notices can be lost.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_secs(15);
 

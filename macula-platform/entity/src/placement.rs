@@ -2,5 +2,6 @@
 //!
 //! Callers and operators only read the table. Hosts change it, by the rules in `proto::placement`.
 
+pub(crate) mod complete_labels;
 pub(crate) mod directory;
 pub(crate) mod table;

@@ -175,7 +175,9 @@ async fn execute(runtime: &EntityRuntime, caller: &Caller, request: Request) -> 
             let hosted = runtime.0.kinds.read().get(&*kind).cloned();
             let Some(hosted) = hosted else { return Response::NotOwner };
             let checked = hosted.labels.lock().checked;
-            let reply = encode(&LabelStatus { names: hosted.behavior.label_names(), checked });
+            let versions = Some(hosted.behavior.label_versions());
+            let reply =
+                encode(&LabelStatus { names: hosted.behavior.label_names(), versions, checked });
             (host::Input::Confirm { kind: kind.into(), shards, reply, responder }, true)
         }
         Request::Problem(entity) => {

@@ -1,6 +1,6 @@
 //! Interface between the runtime and the handlers of a kind. A turn is one run of a handler: for a call, a message or a reminder.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use crate::address::{EntityAddress, check_name};
 use crate::config::KindPolicy;
 use crate::error::Error;
-use crate::label_value::{EntityLabels, LabelValue, check_labels};
+use crate::label_value::{EntityLabels, LabelValue, StateLabels};
 use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, millis};
 use crate::rows::own::{OwnRows, RowActions};
 use crate::rows::record::ReminderEntry;
@@ -63,6 +63,24 @@ pub trait EntityBehavior: Debug + Send + Sync {
     fn labels(&self, _of: &EntityAddress, _state: &[u8]) -> Result<Vec<(&str, LabelValue)>, Error> {
         Ok(Vec::new())
     }
+
+    /// Returns the labels of a state with their summaries. By default, these are the [`labels`](Self::labels) alone.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Undecodable`], or [`Error::Invalid`] for a summary that cannot be encoded.
+    fn state_labels(&self, of: &EntityAddress, state: &[u8]) -> Result<StateLabels, Error> {
+        let mut labels = StateLabels::default();
+        for (name, value) in self.labels(of, state)? {
+            labels.insert(name, &value);
+        }
+        Ok(labels)
+    }
+
+    /// Returns the version of each label, by its name. Two programs with different versions of a label derive different rows.
+    fn label_versions(&self) -> BTreeMap<String, String> {
+        self.label_names().into_iter().map(|name| (name, String::new())).collect()
+    }
 }
 
 /// Returns the labels of a state in their stored form. An entity without a state has none.
@@ -70,8 +88,9 @@ pub(crate) fn labels_of(
     behavior: &dyn EntityBehavior,
     address: &EntityAddress,
     state: Option<Bytes>,
-) -> Result<EntityLabels, Error> {
-    check_labels(unchecked_labels(behavior, address, state)?)
+) -> Result<StateLabels, Error> {
+    unchecked_labels(behavior, address, state)?
+        .checked()
         .map_err(|error| Error::Invalid(format!("{address}: {error}")))
 }
 
@@ -80,11 +99,10 @@ pub(crate) fn unchecked_labels(
     behavior: &dyn EntityBehavior,
     address: &EntityAddress,
     state: Option<Bytes>,
-) -> Result<EntityLabels, Error> {
-    let Some(state) = state else { return Ok(EntityLabels::new()) };
-    let labels = catch_unwind(AssertUnwindSafe(|| behavior.labels(address, &state)))
-        .map_err(|_panic| Error::Failed(format!("a label of {address} has panicked")))??;
-    Ok(labels.iter().map(|(name, value)| value.stored(name)).collect())
+) -> Result<StateLabels, Error> {
+    let Some(state) = state else { return Ok(StateLabels::default()) };
+    catch_unwind(AssertUnwindSafe(|| behavior.state_labels(address, &state)))
+        .map_err(|_panic| Error::Failed(format!("a label of {address} has panicked")))?
 }
 
 /// Handlers of one entity, which may cache its decoded state.
@@ -187,7 +205,7 @@ pub struct TurnActions {
     pub(crate) messages: Vec<(EntityAddress, EntityMessage)>,
     pub(crate) publications: Vec<(String, Bytes)>,
     /// Labels after the request, if they were derived again.
-    pub(crate) labels: Option<EntityLabels>,
+    pub(crate) labels: Option<StateLabels>,
     /// Labels whose rows are written even if the record has no change for them.
     pub(crate) suspect_labels: EntityLabels,
     #[doc(hidden)]

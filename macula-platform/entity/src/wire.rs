@@ -2,7 +2,7 @@
 
 pub(crate) mod repair;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::address::{EntityAddress, check_name};
 use crate::error::Error;
-use crate::label_value::EntityLabels;
+use crate::label_value::StateLabels;
 use crate::limits::{RECORD_LEN_MAX, REQUEST_LEN_MAX};
 
 /// Limits of a request of another node. The longest one replaces a state.
@@ -111,7 +111,7 @@ pub(crate) struct CallAttempt {
     pub(crate) follower: Option<Box<NodeId>>,
     /// Labels of the state that a repair sets, which the owner derives.
     #[serde(skip)]
-    pub(crate) labels: EntityLabels,
+    pub(crate) labels: StateLabels,
     /// True if the owner has released a state that was set aside, for this repair.
     #[serde(skip)]
     pub(crate) has_released_state: bool,
@@ -192,7 +192,7 @@ impl CallAttempt {
             user: None,
             digest: None,
             follower: None,
-            labels: EntityLabels::new(),
+            labels: StateLabels::default(),
             has_released_state: false,
         }
     }
@@ -261,6 +261,9 @@ pub(crate) struct StoreMarker {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LabelStatus {
     pub(crate) names: BTreeSet<String>,
+    /// Version of each label; `None` from a host up to release 0.3.0.
+    #[serde(default)]
+    pub(crate) versions: Option<BTreeMap<String, String>>,
     /// Revision of the last claim before the host's last complete check.
     pub(crate) checked: u64,
 }

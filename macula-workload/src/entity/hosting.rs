@@ -10,17 +10,19 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::supervision::{AdminError, Backoff, Supervisor, SupervisorHandle};
+use macula_core::wire;
 use macula_platform::entity::limits::RETRY_BACKOFF;
 use macula_platform::entity::{
-    EntityBehavior, Error, FOLLOW_REQUEST, KindOptions, LabelQuery, LabelValue, RELABEL_REQUEST,
-    check_hostable, check_identifier, find_by_label, host_kind, host_worker,
+    EntityAddress, EntityBehavior, Error, FOLLOW_REQUEST, KindOptions, LabelQuery, LabelValue,
+    RELABEL_REQUEST, check_hostable, find_by_label, host_kind, host_worker,
 };
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::call::EntityRef;
 use super::cron::CRON_REQUEST;
-use super::instance::{
-    KindHandlers, LabelFn, NormalFormFn, RequestFn, TypedBehavior, handle, normal_form,
-};
+use super::instance::{KindHandlers, NormalFormFn, RequestFn, TypedBehavior, handle, normal_form};
+use super::labels::KindLabels;
 use super::request::{Entity, Request, STATE_REQUEST};
 use crate::node::{Node, WORKLOADS_MAX};
 
@@ -91,7 +93,7 @@ pub struct Entities<E> {
     handlers: Vec<(&'static str, RequestFn<E>)>,
     private: BTreeSet<&'static str>,
     normal_forms: BTreeMap<&'static str, NormalFormFn>,
-    labels: Vec<(String, LabelFn<E>)>,
+    labels: KindLabels<E>,
     backoff: Backoff,
     provided: Vec<Box<dyn Any + Send + Sync>>,
     options: KindOptions,
@@ -120,7 +122,7 @@ impl<E: Entity> Entities<E> {
             handlers: Vec::new(),
             private: BTreeSet::new(),
             normal_forms: BTreeMap::new(),
-            labels: Vec::new(),
+            labels: KindLabels::new(),
             backoff: RETRY_BACKOFF,
             provided: Vec::new(),
             options: KindOptions::default(),
@@ -139,15 +141,54 @@ impl<E: Entity> Entities<E> {
 
     /// Derives a label from each state, by which [`Node::find`] lists entities. Labels are stored in the commit of their state.
     ///
-    /// The name has the form of a kind. The function returns texts or integers, for instance in an `Option` or a `Vec`, and must
+    /// The name has the form of a kind. The function returns texts, integers or tuples of them, in an `Option` or a `Vec`, and must
     /// depend only on the state. A request fails if its new state has labels beyond the [limits](super::limits), unless
     /// the state before had such labels too.
-    pub fn label<I>(mut self, name: &str, values: impl Fn(&E) -> I + Send + Sync + 'static) -> Self
+    pub fn label<I>(self, name: &str, values: impl Fn(&E) -> I + Send + Sync + 'static) -> Self
     where
         I: IntoIterator<Item: Into<LabelValue>>,
     {
-        let values = move |state: &E| values(state).into_iter().map(Into::into).collect();
-        self.labels.push((name.to_owned(), Box::new(values)));
+        self.label_with_id(name, move |_, state| values(state))
+    }
+
+    /// Derives a [label](Self::label) from each state and the address of its entity, which has the id and the tenant.
+    #[doc(alias = "index")]
+    pub fn label_with_id<I>(
+        mut self,
+        name: &str,
+        values: impl Fn(&EntityAddress, &E) -> I + Send + Sync + 'static,
+    ) -> Self
+    where
+        I: IntoIterator<Item: Into<LabelValue>>,
+    {
+        let values = move |of: &EntityAddress, state: &E| {
+            values(of, state).into_iter().map(Into::into).collect()
+        };
+        self.labels.values.push((name.to_owned(), Box::new(values)));
+        self
+    }
+
+    /// Stores a summary of the state with each value of a label, so that [`LabelQuery::rows`] needs no call to an entity.
+    ///
+    /// The function must depend only on the state. The summary is [limited](super::limits::LABEL_SUMMARY_LEN_MAX) as labels are.
+    #[doc(alias("covering index", "projection"))]
+    pub fn label_summary<S: Serialize + DeserializeOwned>(
+        mut self,
+        label: &str,
+        summary: impl Fn(&E) -> S + Send + Sync + 'static,
+    ) -> Self {
+        // The check of labels compares the bytes, so they must not depend on the order of a hash map.
+        let encode = move |state: &E| wire::encode_sorted(&summary(state));
+        self.labels.summaries.insert(label.to_owned(), Box::new(encode));
+        self
+    }
+
+    /// Sets the version of a label. The default is 0. Change the version when you change the label's values or its summary.
+    ///
+    /// Searches are then partial until all rows are derived again. Without a new version, they are partial only once a host has
+    /// found a state with other rows: in its sample at the start, or in the check after the deploy.
+    pub fn label_version(mut self, label: &str, version: u32) -> Self {
+        self.labels.versions.insert(label.to_owned(), version);
         self
     }
 
@@ -235,20 +276,12 @@ impl Node {
             }
         }
 
-        let mut labels = BTreeMap::new();
-        for (name, values) in entities.labels {
-            check_identifier("the name of a label", &name)?;
-            let is_duplicate = labels.insert(name.clone(), values).is_some();
-            if is_duplicate || entities.options.is_volatile {
-                let reason = format!("the label {name:?} is given twice, or its kind is volatile");
-                return Err(Error::Invalid(reason).into());
-            }
-        }
+        entities.labels.check(entities.options.is_volatile)?;
 
         let kind = KindHandlers {
             runtime: self.entities().clone(),
             handlers,
-            labels,
+            labels: entities.labels,
             private: entities.private,
             normal_forms: entities.normal_forms,
             backoff: entities.backoff,

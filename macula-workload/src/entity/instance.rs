@@ -10,11 +10,12 @@ use macula_core::supervision::Backoff;
 use macula_core::wire::{self, SerializeError};
 use macula_platform::entity::{
     EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRuntime, EntityTurn, Error,
-    LabelValue, REPLY_LIMITS, TurnOutcome,
+    REPLY_LIMITS, StateLabels, TurnOutcome,
 };
 
 use super::context::{EntityContext, ProvidedValues};
 use super::cron::unwrap_tick;
+use super::labels::KindLabels;
 use super::request::{self, Entity, Request, STATE_REQUEST};
 
 /// Function that decodes a request, handles it, and encodes the reply.
@@ -53,16 +54,13 @@ pub(super) fn normal_form<E: Entity, R: Request<E>>(body: &Bytes) -> Option<Vec<
     wire::normal_form(&request::decode::<E, R>(body).ok()?).ok()
 }
 
-/// Function that returns the values of one label.
-pub(super) type LabelFn<E> = Box<dyn Fn(&E) -> Vec<LabelValue> + Send + Sync>;
-
 pub(super) struct KindHandlers<E> {
     pub(super) runtime: EntityRuntime,
     pub(super) handlers: BTreeMap<&'static str, RequestFn<E>>,
     /// Names of the requests that are refused as calls.
     pub(super) private: BTreeSet<&'static str>,
     pub(super) normal_forms: BTreeMap<&'static str, NormalFormFn>,
-    pub(super) labels: BTreeMap<String, LabelFn<E>>,
+    pub(super) labels: KindLabels<E>,
     pub(super) backoff: Backoff,
     pub(super) provided: ProvidedValues,
 }
@@ -122,17 +120,20 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
     }
 
     fn label_names(&self) -> BTreeSet<String> {
-        self.0.labels.keys().cloned().collect()
+        self.label_versions().into_keys().collect()
     }
 
-    fn labels(&self, of: &EntityAddress, state: &[u8]) -> Result<Vec<(&str, LabelValue)>, Error> {
+    fn label_versions(&self) -> BTreeMap<String, String> {
+        self.0.labels.stored_versions()
+    }
+
+    fn state_labels(&self, of: &EntityAddress, state: &[u8]) -> Result<StateLabels, Error> {
         if self.0.labels.is_empty() {
-            return Ok(Vec::new());
+            return Ok(StateLabels::default());
         }
 
         let state = decode_state(of, state)?;
-        let labels = self.0.labels.iter().map(|(name, values)| (name.as_str(), values(&state)));
-        Ok(labels.flat_map(|(name, values)| std::iter::repeat(name).zip(values)).collect())
+        self.0.labels.derive(of, &state)
     }
 }
 

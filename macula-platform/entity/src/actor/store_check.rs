@@ -10,6 +10,7 @@ use tokio::time::{sleep, sleep_until};
 use crate::error::Error;
 use crate::kind::KindRuntime;
 use crate::kind::sample::StateSample;
+use crate::labels::deploys::withdraw_changed_in;
 use crate::proto::Input;
 use crate::proto::placement::{self, SampledKinds};
 use crate::rows;
@@ -109,7 +110,14 @@ impl StoreCheck {
         let percent_max = self.runtime.0.parts.config.undecodable_percent_max;
         let sample = match earlier.filter(|earlier| earlier.is_current(now)) {
             Some(earlier) => earlier,
-            None => StateSample::take(now, store, kind, hosted, percent_max).await?,
+            None => {
+                let sample = StateSample::take(now, store, kind, hosted, percent_max).await?;
+                // Searches rely on this as soon as the host offers its work.
+                if !sample.has_failed() {
+                    Box::pin(withdraw_changed_in(&self.runtime, store, kind)).await?;
+                }
+                sample
+            }
         };
 
         let is_first = condition.lock().samples.insert(Arc::clone(kind), sample.clone()).is_none();

@@ -19,7 +19,7 @@ use crate::address::EntityAddressInternals as _;
 use crate::collection::TurnCollections;
 use crate::error::Error;
 use crate::kind::KindRuntime;
-use crate::label_value::{check_labels, valid_labels};
+use crate::label_value::check_labels;
 use crate::proto::host::{self, ActivationId, ActorEvent, CallResponder};
 use crate::turn::{
     CALLER, CallingTurn, CommitBarrier, EntityInstance, EntityTurn, TurnOutcome, labels_of,
@@ -148,9 +148,11 @@ impl EntityActor {
         if outcome.state.is_some() {
             outcome.actions.labels = Some(match labels(outcome.state.clone()) {
                 // The state is older than its labels, so this request is not at fault. The check of the kind names the entity.
-                Err(_) if labels(before).is_err() => valid_labels(
-                    unchecked_labels(behavior, address, outcome.state.clone()).unwrap_or_default(),
-                ),
+                Err(_) if labels(before).is_err() => {
+                    unchecked_labels(behavior, address, outcome.state.clone())
+                        .unwrap_or_default()
+                        .into_valid()
+                }
                 labels => labels?,
             });
         }

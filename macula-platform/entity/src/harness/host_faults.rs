@@ -90,6 +90,14 @@ impl EntityBehavior for WithFaults<Box<dyn EntityBehavior>> {
         self.0.labels(of, state)
     }
 
+    fn state_labels(&self, of: &EntityAddress, state: &[u8]) -> Result<crate::StateLabels, Error> {
+        self.0.state_labels(of, state)
+    }
+
+    fn label_versions(&self) -> std::collections::BTreeMap<String, String> {
+        self.0.label_versions()
+    }
+
     fn instantiate(&self) -> Box<dyn EntityInstance> {
         self.0.instantiate()
     }

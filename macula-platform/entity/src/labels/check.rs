@@ -1,7 +1,8 @@
 //! Comparison of the labels of a kind with its states, which fills in new labels and removes wrong ones.
 //!
 //! A host without the labels leaves no trace of the states that it has changed, but it needs a claim to change any. So a check
-//! holds until the next claim to a shard of the kind. The owner of the first shard checks, and the owners of the entities write.
+//! holds until the next claim to a shard of the kind, unless `deploys` carries it over. The owner of the first shard checks, and the
+//! owners of the entities write.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -18,22 +19,23 @@ use macula_core::supervision::background::endless;
 use macula_core::supervision::{ChildSpec, Shutdown, Worker};
 use macula_core::wire;
 use macula_platform_store::kv::command::Revision;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use super::deploys::LabelledRecord;
 use crate::address::EntityAddress;
 use crate::client::EntityClient;
 use crate::error::Error;
 use crate::kind::KindRuntime;
-use crate::label_value::EntityLabels;
+use crate::label_value::{EntityLabels, name_of};
 use crate::limits::{PAGE_ROWS, SHARDS};
+use crate::placement::complete_labels;
 use crate::placement::directory::TableView;
-use crate::placement::table::{KindTable, PlacementTable};
+use crate::placement::table::{CompleteLabels, KindTable, PlacementTable};
 use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::EntityRuntime;
 use crate::store::EntityStore;
-use crate::turn::labels_of;
 use crate::wire::{EntityMessage, LabelStatus, RELABEL_REQUEST, Request, Response};
-use crate::{rows, service};
+use crate::{compat, rows, service};
 
 /// Shortest time without a move before a check. Each failure doubles the time.
 const DELAY_MIN: Duration = Duration::from_millis(250);
@@ -54,6 +56,7 @@ const CORRECTIONS_MAX: usize = 32;
 const CHECKSUMS: u64 = 1 << 18;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 const RELABEL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Task of a host that checks the labels of a kind.
@@ -68,7 +71,7 @@ pub(crate) struct LabelChecker {
 struct LabelPass<'a> {
     checker: &'a LabelChecker,
     store: Arc<dyn EntityStore>,
-    /// XOR of the hashes of the keys that the states need, and of those that exist. Equal keys cancel out.
+    /// XOR of the hashes of the rows that the states need, and of those that exist. Equal rows cancel out.
     checksums: Vec<AtomicU64>,
     /// True in the second round, which looks up the keys whose checksum is not zero. Without checksums, all are looked up.
     is_second: bool,
@@ -123,13 +126,99 @@ impl LabelChecker {
     }
 
     async fn run(self) -> Result<(), Error> {
+        tokio::select! {
+            biased;
+            () = Box::pin(self.withdraw_beside_earlier_release()) => Ok(()),
+            result = Box::pin(self.check_after_moves()) => result,
+        }
+    }
+
+    /// Withdraws all labels whenever the kind has a host that would not withdraw its own changes.
+    async fn withdraw_beside_earlier_release(&self) {
+        let mut view = self.runtime.0.directory.subscribe();
+        let is_due = |view: &TableView| {
+            view.as_ref().is_ok_and(|table| {
+                table.labels.contains_key(&*self.kind)
+                    && !table.kinds.get(&*self.kind).is_none_or(compat::allows_extended)
+            })
+        };
+        while view.wait_for(is_due).await.is_ok() {
+            // After a failure, the key is still in the table.
+            drop(self.withdraw(&|_| true).await);
+            sleep(DELAY_MIN).await;
+        }
+    }
+
+    /// Withdraws the complete labels with the selected names. Asks the voters only if the table has such a label.
+    async fn withdraw(&self, is_selected: &(dyn Fn(&str) -> bool + Sync)) -> Result<(), Error> {
+        let table = self.runtime.0.directory.view()?;
+        let complete = table.labels.get(&*self.kind);
+        if !complete.is_some_and(|labels| labels.versions.keys().any(|name| is_selected(name))) {
+            return Ok(());
+        }
+        Box::pin(complete_labels::withdraw(&self.runtime.0.parts.kv, &self.kind, is_selected)).await
+    }
+
+    /// Records that all labels were complete under the claims of a table.
+    async fn record(&self, table: &PlacementTable) -> Result<(), Error> {
+        let Self { runtime, kind, hosted } = self;
+        let (Some(checked), Some((_, store))) = (table.kinds.get(&**kind), &table.marker) else {
+            return Ok(());
+        };
+
+        // A host of an earlier release stays in the table for a moment after its last shard.
+        let mut view = runtime.0.directory.subscribe();
+        let is_upgraded = |view: &TableView| {
+            view.as_ref()
+                .is_ok_and(|table| table.kinds.get(&**kind).is_none_or(compat::allows_extended))
+        };
+        if view.wait_for(is_upgraded).await.is_err() {
+            return Ok(());
+        }
+
+        let labels = CompleteLabels {
+            versions: hosted.behavior.label_versions(),
+            store: *store,
+            modified: 0,
+        };
+        let recorded = complete_labels::record(&runtime.0.parts.kv, kind, checked, &labels).await?;
+        if let Some(revision) = recorded {
+            let mut progress = hosted.labels.lock();
+            progress.compared = revision;
+            progress.changed.clear();
+        }
+        Ok(())
+    }
+
+    /// Checks the kind up to the claim with the revision `last`, and records the result.
+    async fn complete(&self, table: &PlacementTable, last: Revision) {
+        self.repeat(table).await;
+        self.hosted.labels.lock().problem = None;
+
+        // The record comes first, so that a label that a search has found complete is also complete after a restart.
+        let first = timeout(RECORD_TIMEOUT, self.record(table)).await;
+        self.hosted.labels.lock().checked = last;
+        if matches!(first, Ok(Ok(()))) {
+            return;
+        }
+        for attempt in 1..=u32::MAX {
+            sleep(exponential_delay(DELAY_MIN, DELAY_MAX, attempt)).await;
+            if self.record(table).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    async fn check_after_moves(&self) -> Result<(), Error> {
         let mut view = self.runtime.0.directory.subscribe();
         let progress = &self.hosted.labels;
-        // Gives the revision of the last claim, if this node has to check up to it.
-        let due = |view: &TableView| {
+        // Gives the revision of the last claim, if this node is the one that checks.
+        let last_claim = |view: &TableView| {
             let (node, last) = settled(view.as_ref().ok()?.kinds.get(&*self.kind)?)?;
-            (node == self.runtime.0.parts.node && last != progress.lock().checked).then_some(last)
+            (node == self.runtime.0.parts.node).then_some(last)
         };
+        let due =
+            |view: &TableView| last_claim(view).filter(|last| *last != progress.lock().checked);
         loop {
             progress.lock().problem = None;
             let table = view.wait_for(|view| due(view).is_some()).await.map(|view| view.clone());
@@ -138,8 +227,8 @@ impl LabelChecker {
             let table = table?;
             tokio::select! {
                 biased;
-                _ = view.wait_for(|view| due(view) != last) => {}
-                () = Box::pin(self.repeat(&table)) => progress.lock().checked = last.unwrap_or(0),
+                _ = view.wait_for(|view| last_claim(view) != last) => {}
+                () = Box::pin(self.complete(&table, last.unwrap_or(0))) => {}
             }
         }
     }
@@ -173,7 +262,11 @@ impl LabelChecker {
             let shards =
                 claims.iter().filter(|(_, claim)| claim.node == node).map(|(number, _)| *number);
             let status = label_status(runtime, node, kind, shards.collect()).await;
-            if status.is_none_or(|status| status.names != hosted.behavior.label_names()) {
+            let is_equal = status.is_some_and(|status| match status.versions {
+                Some(versions) => versions == hosted.behavior.label_versions(),
+                None => status.names == hosted.behavior.label_names(),
+            });
+            if !is_equal {
                 let reason = format!("the host {} has other labels, or is not ready", node.short());
                 return Err(Error::Unavailable(reason));
             }
@@ -224,29 +317,40 @@ impl LabelPass<'_> {
     }
 
     async fn check_row(&self, key: &str, row: &[u8]) -> Result<(), Error> {
-        let kind = &self.checker.kind;
+        let LabelChecker { kind, hosted, .. } = self.checker;
         let rest = key.splitn(3, '/').nth(2).unwrap_or_default();
         // Only the key of a label has a tab. All other rows are records.
         if let Some((label, id)) = rest.split_once('\t') {
-            return self.check_label(&EntityAddress::new(kind, id)?, label).await;
+            return self.check_label(&EntityAddress::new(kind, id)?, label, row).await;
         }
 
-        let address = EntityAddress::new(kind, rest)?;
-        let record = EntityRecord::decode(&address, Some(row))?;
-        self.checker.hosted.admit_state(&address, record.state.as_ref())?;
-        let labels = labels_of(&*self.checker.hosted.behavior, &address, record.state)?;
-        if labels != record.labels {
-            self.relabel(&address, &labels).await?;
+        let found = LabelledRecord::decode(hosted, kind, key, row);
+        if found.is_err() {
+            self.checker.withdraw(&|_| true).await?;
         }
-        for label in &labels {
-            self.check_label(&address, label).await?;
+        let found = found?;
+
+        let changed = found.changed_names();
+        let LabelledRecord { address, derived, .. } = found;
+        if !changed.is_empty() {
+            self.checker.withdraw(&|name| changed.contains(name)).await?;
+            self.relabel(&address, &derived.values).await?;
+        }
+        for label in &derived.values {
+            let summary = derived.summaries.get(name_of(label)).cloned().unwrap_or_default();
+            self.check_label(&address, label, &summary).await?;
         }
         Ok(())
     }
 
-    async fn check_label(&self, address: &EntityAddress, label: &str) -> Result<(), Error> {
+    async fn check_label(
+        &self,
+        address: &EntityAddress,
+        label: &str,
+        summary: &[u8],
+    ) -> Result<(), Error> {
         let key = rows::label(address, label);
-        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&key);
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one((&key, summary));
         let sum = self.checksums.get((hash % CHECKSUMS) as usize);
         if !self.is_second
             && let Some(sum) = sum
@@ -255,8 +359,12 @@ impl LabelPass<'_> {
         } else if sum.is_none_or(|sum| sum.load(Ordering::Relaxed) != 0) {
             // Most differences come from commits during the first round.
             let row = self.store.get(rows::state(address)).await?;
-            let record = EntityRecord::decode(address, row.as_deref())?;
-            if record.labels.contains(label) != self.store.get(key).await?.is_some() {
+            let needed = EntityRecord::decode(address, row.as_deref())?.label_row(label);
+            if needed != self.store.get(key).await? {
+                // A commit between the two reads is no sign of a wrong label.
+                if row == self.store.get(rows::state(address)).await? {
+                    self.checker.withdraw(&|name| name == name_of(label)).await?;
+                }
                 self.relabel(address, &[label.to_owned()].into()).await?;
             }
         }

@@ -1,18 +1,52 @@
 //! Lists of the entities with a label.
 
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Range, RangeBounds};
 
+use bytes::Bytes;
+use futures_util::future::try_join_all;
 use macula_core::network::BoxedFuture;
+use macula_core::wire;
 use macula_platform_store::kv::limits::PAGE_MAX;
+use serde::de::DeserializeOwned;
 
 use super::check::is_label_checked;
+use super::deploys::is_label_unchanged;
+use super::filter::LabelFilter;
 use crate::address::{check_identifier, check_kind};
 use crate::error::Error;
-use crate::label_value::{LabelValue, check_labels};
+use crate::label_value::LabelValue;
 use crate::operator::inspect::EntityPage;
 use crate::operator::unknown_kinds::check_known;
 use crate::rows;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
+use crate::store::{EntityStore, RowPage};
+
+/// Encoding of `()` and `None`, which stands for a missing summary.
+const NIL: &[u8] = &[0xc0];
+
+/// Page of a search with summaries of the type `S`, from [`LabelQuery::rows`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LabelPage<S> {
+    /// The matches. A page may be empty although more follow.
+    pub rows: Vec<LabelRow<S>>,
+    /// Cursor for [`LabelQuery::after`]; `None` on the last page.
+    pub next: Option<String>,
+    /// True if rows may be missing or wrong: the label is new or has changed, or the kind has no host.
+    pub is_partial: bool,
+}
+
+/// Entity that a search has found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LabelRow<S> {
+    /// Id of the entity.
+    pub id: String,
+    /// Parts of the value that has matched. A text or an integer is one part.
+    pub parts: Vec<LabelValue>,
+    /// Summary of the committed state.
+    pub summary: S,
+}
 
 /// Search for the entities with a label, which begins when it is awaited.
 ///
@@ -30,14 +64,23 @@ pub struct LabelQuery {
     runtime: EntityRuntime,
     kind: String,
     label: String,
-    ranges: Vec<[Bound<LabelValue>; 2]>,
+    filter: LabelFilter,
+    is_reverse: bool,
     after: Option<String>,
     max: usize,
 }
 
 /// Lists the entities of a kind that have a label.
 pub fn find_by_label(runtime: &EntityRuntime, kind: String, label: String) -> LabelQuery {
-    LabelQuery { runtime: runtime.clone(), kind, label, ranges: Vec::new(), after: None, max: 100 }
+    LabelQuery {
+        runtime: runtime.clone(),
+        kind,
+        label,
+        filter: LabelFilter::default(),
+        is_reverse: false,
+        after: None,
+        max: 100,
+    }
 }
 
 impl LabelQuery {
@@ -48,8 +91,10 @@ impl LabelQuery {
     }
 
     /// Lists only the entities with a value in this range, and in all earlier ones.
+    ///
+    /// In a value with several parts, the range applies to the first part after the [`prefix`](Self::prefix).
     pub fn range<V: Into<LabelValue> + Clone>(mut self, range: impl RangeBounds<V>) -> Self {
-        self.ranges.push(
+        self.filter.ranges.push(
             [range.start_bound(), range.end_bound()].map(|bound| bound.cloned().map(V::into)),
         );
         self
@@ -65,92 +110,144 @@ impl LabelQuery {
         Self { max: max.clamp(1, PAGE_MAX), ..self }
     }
 
-    async fn run(self) -> Result<EntityPage, Error> {
-        let Self { runtime, kind, label, .. } = &self;
-        check_kind(kind)?;
-        check_identifier("the name of a label", label)?;
-        runtime.check_kind_access(kind)?;
-
-        let table = runtime.read_table().await?;
-        if !table.kinds.contains_key(&**kind) {
-            check_known(runtime, kind).await?;
-        }
-        let is_partial = !is_label_checked(runtime, &table, kind, label).await?;
-        let mut page = EntityPage { is_partial, ..EntityPage::default() };
-        let Some((marker, _)) = &table.marker else { return Ok(page) };
-        let store = runtime.0.parts.stores.open_marked(marker).await?;
-
-        let prefix = format!("{}{label}/", rows::labels(kind));
-        // Operators give each value as text, and a release can change the type of a label. So both types are read.
-        let integers = self.key_range(&prefix, 'i');
-        let ranges = integers.clone().into_iter().chain([self.key_range(&prefix, 't')?]);
-        let mut found = Vec::new();
-        let mut has_more = false;
-        for (from, to) in ranges {
-            if from < to && !has_more {
-                let read = store.range(from, to, self.max).await?;
-                found.extend(read.rows);
-                has_more = read.has_more || found.len() > self.max;
-            }
-        }
-
-        // A bound that is no integer is an error only if nothing else matches, and the label is known to have integers.
-        let first = format!("{prefix}i");
-        if let Err(error) = integers
-            && found.is_empty()
-            && !is_partial
-            && !store.range(first.clone(), rows::end_of(&first), 1).await?.rows.is_empty()
-        {
-            return Err(error);
-        }
-
-        let mut keys = found.iter().take(self.max).filter_map(|(key, _)| key.strip_prefix(&prefix));
-        page.ids.extend(keys.clone().filter_map(|key| Some(key.split_once('\t')?.1.into())));
-        if has_more {
-            // People type the cursor, so it has no tab.
-            page.next = keys.next_back().map(|key| key.replace('~', "~0").replace('\t', "~1"));
-        }
-        Ok(page)
+    /// Lists only the values that begin with this part, or with this tuple of parts. A further call adds further parts.
+    ///
+    /// Each part has to be equal: `"acme"` does not match `"acme-labs"`.
+    pub fn prefix(mut self, parts: impl Into<LabelValue>) -> Self {
+        let parts: LabelValue = parts.into();
+        self.filter.prefix.extend(parts.into_parts());
+        self
     }
 
-    /// Returns the first key of the page and the end of the range, among the values whose stored form has this tag.
-    fn key_range(&self, prefix: &str, tag: char) -> Result<(String, String), Error> {
-        let label = &self.label;
-        let first = format!("{prefix}{tag}");
-        let key = |value: &LabelValue| {
-            let text = value.to_string();
-            let value = match text.parse() {
-                _ if tag == 't' => LabelValue::Text(text),
-                Ok(number) => LabelValue::Integer(number),
-                Err(_) => Err(Error::Invalid(format!("the label {label:?} has only integers")))?,
-            };
-            let stored = value.stored(label);
-            check_labels([stored.clone()].into())?;
-            Ok::<_, Error>(rows::labels(&self.kind) + &stored + "\t")
-        };
+    /// Lists the greatest values first.
+    #[doc(alias("descending", "rev"))]
+    pub fn reverse(self) -> Self {
+        Self { is_reverse: true, ..self }
+    }
 
-        let mut to = rows::end_of(&first);
-        let mut from = first;
-        for [start, end] in &self.ranges {
-            from = match start {
-                Bound::Included(value) => from.max(key(value)?),
-                Bound::Excluded(value) => from.max(rows::end_of(&key(value)?)),
-                Bound::Unbounded => from,
+    /// Runs the search, and returns each id with its value and the summary that `Entities::label_summary` has stored.
+    ///
+    /// For a label without a summary, `S` is `()`. A partial page leaves out the rows whose summary is no `S` yet.
+    ///
+    /// # Errors
+    ///
+    /// Those of the search, and [`Error::Undecodable`] if a summary of a complete label is no `S`.
+    pub async fn rows<S: DeserializeOwned>(self) -> Result<LabelPage<S>, Error> {
+        let LabelPage { rows: found, next, is_partial } = self.run().await?;
+        let mut rows = Vec::with_capacity(found.len());
+        for LabelRow { id, parts, summary } in found {
+            match wire::decode(if summary.is_empty() { NIL } else { &*summary }) {
+                Ok(summary) => rows.push(LabelRow { id, parts, summary }),
+                Err(_) if is_partial => {}
+                Err(error) => {
+                    let Self { kind, label, .. } = &self;
+                    return Err(Error::Undecodable(format!(
+                        "the label {label:?} of {kind}/{id} has no summary of this type: {error}"
+                    )));
+                }
+            }
+        }
+        Ok(LabelPage { rows, next, is_partial })
+    }
+
+    fn run(&self) -> BoxedFuture<'_, Result<LabelPage<Bytes>, Error>> {
+        // Boxed, so that programs do not compile the search for each type of summary.
+        Box::pin(async move {
+            let Self { runtime, kind, label, .. } = self;
+            check_kind(kind)?;
+            check_identifier("the name of a label", label)?;
+            runtime.check_kind_access(kind)?;
+
+            let table = runtime.read_table().await?;
+            if !table.kinds.contains_key(&**kind) {
+                check_known(runtime, kind).await?;
+            }
+            let Some((marker, _)) = &table.marker else {
+                return Ok(LabelPage { rows: Vec::new(), next: None, is_partial: true });
             };
-            to = match end {
-                Bound::Included(value) => to.min(rows::end_of(&key(value)?)),
-                Bound::Excluded(value) => to.min(key(value)?),
-                Bound::Unbounded => to,
-            };
+            let store = runtime.0.parts.stores.open_marked(marker).await?;
+            let is_complete = is_label_unchanged(runtime, &*store, &table, kind, label).await?
+                || is_label_checked(runtime, &table, kind, label).await?;
+
+            let keys = self.filter.keys(label)?;
+            let found = self.read(&*store, keys.ranges).await?;
+
+            // A bound that is no integer is an error only if nothing else matches, and the label is known to have integers.
+            if found.rows.is_empty() && is_complete {
+                for integers in keys.skipped_integers {
+                    let first = format!("{}{integers}", rows::labels(kind));
+                    if !store.range(first.clone(), rows::end_of(&first), 1).await?.rows.is_empty() {
+                        return Err(Error::Invalid(format!(
+                            "the label {label:?} has only integers"
+                        )));
+                    }
+                }
+            }
+            Ok(self.page(found, !is_complete))
+        })
+    }
+
+    /// Reads the first rows of some ranges that follow the cursor, in the order of the search.
+    async fn read(
+        &self,
+        store: &dyn EntityStore,
+        ranges: Vec<Range<String>>,
+    ) -> Result<RowPage, Error> {
+        let last = self.last_key()?;
+        let labels = rows::labels(&self.kind);
+        let mut reads = Vec::new();
+        for Range { mut start, mut end } in ranges {
+            match &last {
+                Some(last) if self.is_reverse => end = end.min(last.clone()),
+                Some(last) => start = start.max(rows::after(last)),
+                None => {}
+            }
+            if start >= end {
+                continue;
+            }
+
+            let from = format!("{labels}{start}");
+            let to = format!("{labels}{end}");
+            if self.is_reverse {
+                reads.insert(0, store.range_rev(from, to, self.max));
+            } else {
+                reads.push(store.range(from, to, self.max));
+            }
         }
 
-        match self.after.as_ref().map(|cursor| cursor.replace("~1", "\t").replace("~0", "~")) {
-            None => Ok((from, to)),
-            Some(last) if last.contains('\t') => {
-                Ok((from.max(rows::after(&[prefix, &last].concat())), to))
+        let mut found = RowPage::default();
+        for page in try_join_all(reads).await? {
+            found.rows.extend(page.rows);
+            found.has_more = page.has_more || found.rows.len() > self.max;
+            if found.has_more {
+                break;
             }
+        }
+        found.rows.truncate(self.max);
+        Ok(found)
+    }
+
+    /// Returns the key that the cursor names, without the prefix of the kind.
+    fn last_key(&self) -> Result<Option<String>, Error> {
+        match self.after.as_ref().map(|cursor| cursor.replace("~1", "\t").replace("~0", "~")) {
+            None => Ok(None),
+            Some(last) if last.contains('\t') => Ok(Some(format!("{}/{last}", self.label))),
             Some(_) => Err(Error::Invalid("the cursor is not the `next` of a page".to_owned())),
         }
+    }
+
+    fn page(&self, found: RowPage, is_partial: bool) -> LabelPage<Bytes> {
+        let prefix = format!("{}{}/", rows::labels(&self.kind), self.label);
+        let last = found.rows.last().and_then(|(key, _)| key.strip_prefix(&prefix));
+        // People type the cursor, so it has no tab.
+        let next =
+            last.filter(|_| found.has_more).map(|key| key.replace('~', "~0").replace('\t', "~1"));
+
+        let rows = found.rows.into_iter().filter_map(|(key, summary)| {
+            let (value, id) = key.strip_prefix(&prefix)?.split_once('\t')?;
+            Some(LabelRow { id: id.to_owned(), parts: LabelValue::parse_parts(value)?, summary })
+        });
+        LabelPage { rows: rows.collect(), next, is_partial }
     }
 }
 
@@ -159,6 +256,9 @@ impl IntoFuture for LabelQuery {
     type IntoFuture = BoxedFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
+        Box::pin(async move {
+            let LabelPage { rows, next, is_partial } = self.run().await?;
+            Ok(EntityPage { ids: rows.into_iter().map(|row| row.id).collect(), next, is_partial })
+        })
     }
 }

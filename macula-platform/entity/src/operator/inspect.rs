@@ -83,7 +83,7 @@ pub struct EntityPage {
     pub ids: Vec<String>,
     /// Id or cursor after which the next page begins; `None` on the last page.
     pub next: Option<String>,
-    /// True if a list by label may lack entities or have wrong ones: its labels are not checked since the last move of a shard.
+    /// True if a list by label may lack entities or have wrong ones: the label is new or has changed, or the kind has no host.
     pub is_partial: bool,
 }
 

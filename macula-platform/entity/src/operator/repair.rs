@@ -15,6 +15,7 @@ use crate::address::EntityAddress;
 use crate::client::{EntityClient, EntityRequest};
 use crate::error::{EntityStoreError, Error};
 use crate::limits::{RECORD_LEN_MAX, millis};
+use crate::placement::complete_labels::withdraw;
 use crate::placement::table::PlacementTable;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{EntityRecord, encode};
@@ -85,6 +86,10 @@ impl EntityRuntime {
             // A host that comes after this check takes a later epoch.
             let later = self.read_table().await?;
             if later.marker == table.marker && is_unhosted(&later, to) {
+                // Only a host can derive the labels of a new state.
+                if repair.overwrites_state() && later.labels.contains_key(to.kind()) {
+                    Box::pin(withdraw(&self.0.parts.kv, to.kind(), &|_| true)).await?;
+                }
                 return repair_rows(&*store, epoch, to, repair).await;
             }
         }

@@ -6,6 +6,7 @@
 //! | `copy` | none: entities are being copied | that of the copy |
 //! | `kinds/KIND/host/NODE` | version of the host, whether it leaves, and why | that of the host |
 //! | `kinds/KIND/shard/NUMBER` | the owner | that of the owner |
+//! | `kinds/KIND/labels` | the labels whose rows are complete | none |
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -34,6 +35,8 @@ pub(crate) struct PlacementTable {
     pub(crate) marker: Option<(StoreMarker, Revision)>,
     pub(crate) is_copying: bool,
     pub(crate) kinds: BTreeMap<Arc<str>, KindTable>,
+    /// Complete labels of each kind that has any.
+    pub(crate) labels: BTreeMap<Arc<str>, CompleteLabels>,
     /// The latest moves, the oldest first.
     pub(crate) moves: VecDeque<ShardMove>,
 }
@@ -51,6 +54,25 @@ pub(crate) struct HostEntry {
     pub(crate) offer: HostOffer,
     pub(crate) lease: LeaseId,
     pub(crate) joined: Revision,
+}
+
+/// Labels of a kind that a check has found right, and that all owners have kept right since.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CompleteLabels {
+    /// Version of each label, by its name.
+    pub(crate) versions: BTreeMap<String, String>,
+    /// Revision at which the checked store was chosen.
+    pub(crate) store: Revision,
+    /// Revision of the key.
+    #[serde(skip)]
+    pub(crate) modified: Revision,
+}
+
+impl CompleteLabels {
+    /// Decodes the key. A value that cannot be decoded names no label.
+    pub(crate) fn of(item: &KeyValue) -> Self {
+        Self { modified: item.modified, ..wire::decode::<Self>(&item.value).unwrap_or_default() }
+    }
 }
 
 /// Value of a host's key.
@@ -110,6 +132,10 @@ pub(crate) fn host_key(kind: &str, node: NodeId) -> Bytes {
     format!("{PLACEMENT}kinds/{kind}/host/{node}").into()
 }
 
+pub(crate) fn labels_key(kind: &str) -> Bytes {
+    format!("{PLACEMENT}kinds/{kind}/labels").into()
+}
+
 pub(crate) fn shard_key(shard: &ShardId) -> Bytes {
     format!("{PLACEMENT}kinds/{}/shard/{:03}", shard.kind, shard.number).into()
 }
@@ -145,6 +171,10 @@ impl PlacementTable {
                     item.map(|item| (wire::decode(&item.value).unwrap_or_default(), item.modified));
             }
             ["copy"] => self.is_copying = item.is_some(),
+            ["kinds", kind, "labels"] => match item {
+                Some(item) => drop(self.labels.insert(Arc::from(*kind), CompleteLabels::of(item))),
+                None => drop(self.labels.remove(*kind)),
+            },
             ["kinds", kind, "host", node] => {
                 if let Ok(node) = node.parse() {
                     self.apply_host(kind, node, item);

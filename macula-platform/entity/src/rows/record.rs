@@ -2,6 +2,7 @@
 
 pub(crate) mod failures;
 pub(crate) mod inventory;
+mod labels;
 pub(crate) mod replies;
 
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::label_value::EntityLabels;
+use crate::label_value::{EntityLabels, LabelSummaries};
 use crate::limits::{SESSION_TTL, millis};
 use crate::rows;
 use crate::wire::EntityMessage;
@@ -67,6 +68,9 @@ pub(crate) struct EntityRecord {
     pub(crate) cleanup_ms: Option<u64>,
     #[serde(skip_serializing_if = "EntityLabels::is_empty")]
     pub(crate) labels: EntityLabels,
+    /// Values of the rows of the labels. Releases up to 0.3.0 drop this field, and the check of labels restores it.
+    #[serde(skip_serializing_if = "LabelSummaries::is_empty")]
+    summaries: LabelSummaries,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -187,25 +191,6 @@ impl EntityRecord {
         (self.stamp, encode(&MessageRow { name: message.name, body: message.body, sent_ms }))
     }
 
-    /// Replaces the labels. Returns the writes for those that change, and for the suspect ones.
-    pub(crate) fn set_labels(
-        &mut self,
-        address: &EntityAddress,
-        labels: EntityLabels,
-        suspects: &EntityLabels,
-    ) -> Vec<(String, Option<Bytes>)> {
-        let old = std::mem::replace(&mut self.labels, labels);
-        let write = |label: &String| {
-            (rows::label(address, label), self.labels.contains(label).then(Bytes::new))
-        };
-        old.symmetric_difference(&self.labels).chain(suspects).map(write).collect()
-    }
-
-    /// Removes the labels, and returns the deletions of their rows.
-    pub(crate) fn clear_labels(&mut self, address: &EntityAddress) -> Vec<(String, Option<Bytes>)> {
-        self.set_labels(address, EntityLabels::new(), &EntityLabels::new())
-    }
-
     /// Removes the state, the reminders and the expiry.
     pub(crate) fn delete(&mut self) {
         self.set_state(None);
@@ -265,7 +250,7 @@ impl EntityRecord {
 
     /// Returns an upper bound of the length of the state, the reminders and the labels.
     pub(crate) fn data_len(&self) -> usize {
-        data_len(self.state.as_ref(), &self.reminders, &self.labels)
+        data_len(self.state.as_ref(), &self.reminders, &self.labels) + self.summaries_len(None)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Followers and labels in simulated clusters: under all kinds of fault, and beside hosts without labels.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use crate::harness::{ClusterSetup, HostProgram, SimulatedCluster, millis, pick};
 use crate::rows::record::{EntityRecord, encode};
 use crate::{
     Config, EncodedFollower, EntityAddress, EntityBehavior, EntityInstance, EntityPage,
-    EntityRepair, EntityRuntime, EntityRuntimeInternals as _, Error, LabelValue, find_by_label,
-    read_states,
+    EntityRepair, EntityRuntime, EntityRuntimeInternals as _, Error, LabelValue, StateLabels,
+    find_by_label, read_states,
 };
 
 const IDS: [&str; 4] = ["a", "b", "c", "d"];
@@ -33,18 +33,30 @@ type ViewCluster = SimulatedCluster<ViewProgram>;
 struct ViewProgram {
     /// True if hosts that start have no labels.
     is_old: bool,
+    len: LenLabel,
+}
+
+/// Definition of the label `len`.
+#[derive(Debug, Clone, Copy, Default)]
+struct LenLabel {
+    version: u8,
+    summary: Option<u8>,
 }
 
 /// Accounts with the length of their log and their padding as labels.
 #[derive(Debug)]
-struct LabelledAccounts(Accounts);
+struct LabelledAccounts(Accounts, LenLabel);
 
 impl HostProgram for ViewProgram {
     fn kinds(&self, runtime: &EntityRuntime) -> Vec<(&'static str, Box<dyn EntityBehavior>)> {
         let accounts = Accounts { runtime: runtime.clone(), probe: Arc::default() };
         vec![(
             KIND,
-            if self.is_old { Box::new(accounts) } else { Box::new(LabelledAccounts(accounts)) },
+            if self.is_old {
+                Box::new(accounts)
+            } else {
+                Box::new(LabelledAccounts(accounts, self.len))
+            },
         )]
     }
 }
@@ -56,6 +68,21 @@ impl EntityBehavior for LabelledAccounts {
 
     fn label_names(&self) -> BTreeSet<String> {
         ["len", "pad"].map(str::to_owned).into()
+    }
+
+    fn label_versions(&self) -> BTreeMap<String, String> {
+        [("len".to_owned(), self.1.version.to_string()), ("pad".to_owned(), String::new())].into()
+    }
+
+    fn state_labels(&self, of: &EntityAddress, state: &[u8]) -> Result<StateLabels, Error> {
+        let mut labels = StateLabels::default();
+        for (name, value) in self.labels(of, state)? {
+            labels.insert(name, &value);
+        }
+        if let Some(summary) = self.1.summary {
+            labels.set_summary("len", encode(&summary));
+        }
+        Ok(labels)
     }
 
     fn labels(&self, _: &EntityAddress, state: &[u8]) -> Result<Vec<(&str, LabelValue)>, Error> {
@@ -354,6 +381,80 @@ async fn label_that_changes_its_type_is_found_by_both_types() {
     assert_eq!(pad().equals("7").await.unwrap().ids, ["old"]);
     let last = pad().after(pad().await.unwrap().next.unwrap()).await.unwrap();
     assert_eq!((last.ids, last.next), (vec!["0".to_owned()], None));
+}
+
+/// Returns the labels for which a search is partial at some time in the next three seconds.
+async fn partial_labels(runtime: EntityRuntime) -> Vec<&'static str> {
+    let mut partial = BTreeSet::new();
+    for _ in 0..60 {
+        for label in ["len", "pad"] {
+            if find_by_label(&runtime, KIND.to_owned(), label.to_owned()).await.unwrap().is_partial
+            {
+                partial.insert(label);
+            }
+        }
+        sleep(ms(50)).await;
+    }
+    Vec::from_iter(partial)
+}
+
+#[tokio::test(start_paused = true)]
+async fn deploys_and_restarts_make_only_changed_labels_partial() {
+    let mut cluster = with_stored([1]).await;
+    let mut host = 12;
+    for (len, expected) in [
+        (LenLabel::default(), vec![]),
+        (LenLabel { version: 1, summary: None }, vec!["len"]),
+        (LenLabel { version: 1, summary: Some(1) }, vec!["len"]),
+    ] {
+        complete(&cluster).await;
+        cluster.probe.len = len;
+        cluster.setup.version.push('+');
+        let searches = tokio::spawn(partial_labels(cluster.caller.clone()));
+        let new = cluster.add_host().await;
+        let view = || cluster.hosts[&host].runtime.0.directory.view().unwrap();
+        until(|| view().kinds[KIND].staying().count() == 2).await;
+        cluster.stop(host).await;
+        host = new;
+        assert_eq!(searches.await.unwrap(), expected, "{len:?}");
+    }
+
+    complete(&cluster).await;
+    cluster.stop(host).await;
+    let host = cluster.add_host().await;
+    assert_eq!(partial_labels(cluster.hosts[&host].runtime.clone()).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn summaries_heal_after_a_host_that_drops_them_and_are_read_without_entities() {
+    let mut cluster = ViewCluster::of(0).await;
+    cluster.probe.len.summary = Some(7);
+    let host = cluster.add_host().await;
+    for id in ["a", "b"] {
+        call(&cluster.caller, id, AccountOp::Append(1)).await.unwrap();
+    }
+    complete(&cluster).await;
+    cluster.stop(host).await;
+
+    // The entity `a` is left as release 0.3.0 writes it. Of `b`, only the row is wrong.
+    cluster.memory.rows.lock().iter_mut().for_each(|(key, row)| {
+        if key.starts_with("label/") {
+            row.clear();
+        } else if key == "state/account/a" {
+            let mut record = EntityRecord::from_row(row).unwrap();
+            let labels = StateLabels { values: record.labels.clone(), ..StateLabels::default() };
+            record.set_labels(&address("a"), labels, &BTreeSet::new());
+            *row = encode(&record);
+        }
+    });
+
+    let host = cluster.add_host().await;
+    complete(&cluster).await;
+    let query = find_by_label(&cluster.caller, KIND.to_owned(), "len".to_owned());
+    let page = query.clone().rows::<u8>().await.unwrap();
+    assert_eq!(Vec::from_iter(page.rows.iter().map(|row| row.summary)), [7, 7]);
+    assert!(matches!(query.rows::<()>().await, Err(Error::Undecodable(_))));
+    until(|| cluster.hosts[&host].runtime.local_kinds().iter().all(|it| it.active == 0)).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -54,31 +54,9 @@ pub(super) enum EntityCommand {
     },
     /// List the entities with a label, in the order of its values.
     #[command(
-        after_help = "Examples:\n  macula entity find order step paying\n  macula entity find order cents --from 100 --before 500"
+        after_help = "Examples:\n  macula entity find order step paying\n  macula entity find order cents --from 100 --before 500\n  macula entity find ticket queue --prefix acme,open --reverse --rows"
     )]
-    Find {
-        /// Kind of the entities.
-        kind: String,
-        /// Name of the label.
-        label: String,
-        /// List only this value.
-        #[arg(allow_negative_numbers = true, conflicts_with_all = ["from", "before"])]
-        value: Option<String>,
-        /// List only values from this one on.
-        #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
-        from: Option<String>,
-        /// List only values before this one.
-        #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
-        before: Option<String>,
-        /// Continue after the page that has printed this cursor.
-        #[arg(long, value_name = "CURSOR")]
-        after: Option<String>,
-        /// Maximum number of ids.
-        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1_000))]
-        max: u16,
-        #[command(flatten)]
-        target: TargetArgs,
-    },
+    Find(EntityFindArgs),
     /// Show the shard of an entity, and the node that owns it.
     #[command(after_help = "Example:\n  macula entity where match acme/7")]
     Where(EntityArgs),
@@ -158,6 +136,40 @@ pub(super) enum EntityCommand {
     },
 }
 
+#[derive(Debug, clap::Args)]
+pub(super) struct EntityFindArgs {
+    /// Kind of the entities.
+    kind: String,
+    /// Name of the label.
+    label: String,
+    /// List only this value.
+    #[arg(allow_negative_numbers = true, conflicts_with_all = ["from", "before"])]
+    value: Option<String>,
+    /// List only values from this one on.
+    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    from: Option<String>,
+    /// List only values before this one.
+    #[arg(long, value_name = "VALUE", allow_negative_numbers = true)]
+    before: Option<String>,
+    /// List only values that begin with these parts, separated by commas. The other conditions apply to the next part.
+    #[arg(long, value_name = "PARTS", allow_negative_numbers = true)]
+    prefix: Option<String>,
+    /// List the greatest values first.
+    #[arg(long)]
+    reverse: bool,
+    /// Also show the values and the summaries.
+    #[arg(long)]
+    rows: bool,
+    /// Continue after the page that has printed this cursor.
+    #[arg(long, value_name = "CURSOR")]
+    after: Option<String>,
+    /// Maximum number of ids.
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=1_000))]
+    max: u16,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
 pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
     match command {
         EntityCommand::List { kind: None, target, .. } => {
@@ -167,10 +179,7 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
             let request = op::EntityList { kind, prefix, after, max: max.into() };
             query(&target, request)?.print(&target, |page| ids(&page.ids, page.next.as_deref()))
         }
-        EntityCommand::Find { kind, label, value: equals, from, before, after, max, target } => {
-            let find = op::EntityFind { kind, label, equals, from, before, after, max: max.into() };
-            query(&target, find)?.print(&target, |page| found(page))
-        }
+        EntityCommand::Find(args) => find(args),
         EntityCommand::Where(EntityArgs { kind, id, target }) => {
             let hint = format!("`macula entity list` shows whether a node hosts the kind {kind:?}");
             let owner = query(&target, op::EntityWhere { kind, id })?;
@@ -264,9 +273,34 @@ fn kinds(found: &EntityKindList) -> String {
     report(&summary, "", &table(&["failing", "reason"], &failing))
 }
 
-fn found(page: &FoundEntityPage) -> String {
-    let note = if page.partial { "partial list, until the labels are checked: " } else { "" };
-    note.to_owned() + &ids(&page.ids, page.next.as_deref())
+fn find(args: EntityFindArgs) -> Result<(), CommandFailure> {
+    let request = op::EntityFind {
+        kind: args.kind,
+        label: args.label,
+        prefix: args.prefix,
+        reverse: args.reverse,
+        rows: args.rows,
+        equals: args.value,
+        from: args.from,
+        before: args.before,
+        after: args.after,
+        max: args.max.into(),
+    };
+    query(&args.target, request)?.print(&args.target, |page| found(page, args.rows))
+}
+
+fn found(found: &FoundEntityPage, has_rows: bool) -> String {
+    let note = if found.partial { "partial list, until the labels are checked: " } else { "" };
+    let next = found.next.as_deref();
+    if !has_rows {
+        return note.to_owned() + &ids(&found.ids, next);
+    }
+
+    let rows = found.rows.iter().flatten().map(|row| {
+        let summary = (!row.summary.is_null()).then(|| line(&row.summary));
+        json!({ "id": row.id, "label": row.parts.join(","), "summary": summary })
+    });
+    note.to_owned() + &page(&["id", "label", "summary"], &Vec::from_iter(rows), next)
 }
 
 fn ids(ids: &[String], next: Option<&str>) -> String {

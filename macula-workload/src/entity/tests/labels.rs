@@ -107,6 +107,75 @@ async fn labels_and_searches_beyond_their_limits_are_refused() {
     assert_contains(node.find::<Parcel>("tag").after("a").await.unwrap_err(), "cursor");
 }
 
+/// Returns parcels by tenant, first tag and weight, with all tags as the summary.
+fn listed_parcels() -> Entities<Parcel> {
+    Parcel::entities()
+        .label_with_id("list", |id, it| {
+            Some((id.tenant().to_owned(), it.tags.first()?.clone(), it.weight))
+        })
+        .label_summary("list", |it| it.tags.join("+"))
+}
+
+#[tokio::test(start_paused = true)]
+async fn parts_are_found_by_prefix_and_range_in_both_directions() {
+    let node = Node::start().await.unwrap();
+    node.spawn_entities(listed_parcels()).await.unwrap();
+    for (id, tags, weight) in [
+        ("7/a", "x", 10),
+        ("7/b", "x,y", -1),
+        ("7/c", "x !0", 9),
+        ("7/d", "x!", 0),
+        ("7,/e", "x", 9),
+    ] {
+        set(&node, id, tags, weight).await.unwrap();
+    }
+
+    let list = || node.find::<Parcel>("list");
+    for (query, expected) in [
+        (list(), "7/b 7/a 7/c 7/d 7,/e"),
+        (list().prefix("7"), "7/b 7/a 7/c 7/d"),
+        (list().prefix("7").range("x "..), "7/c 7/d"),
+        (list().prefix(("7", "x")).range(..=10), "7/b 7/a"),
+        (list().prefix("7").prefix("x").range(..10), "7/b"),
+        (list().prefix(("7", "x", "10")), "7/a"),
+        (list().equals(("7", "x", 10)), "7/a"),
+        (list().equals("7,"), "7,/e"),
+    ] {
+        assert_eq!(ids(query.clone()).await, expected);
+        assert_eq!(ids(query.reverse()).await, Vec::from_iter(expected.rsplit(' ')).join(" "));
+    }
+
+    let find =
+        json!({ "kind": "parcel", "label": "list", "prefix": "7,x !0", "from": "9", "rows": true });
+    let row = json!({ "id": "7/c", "parts": ["7", "x !0", "9"], "summary": "x !0" });
+    assert_eq!(ask(&node, "entity_find", find).await.unwrap()["rows"], json!([row]));
+    for (prefix, expected) in [("7,x", json!(["7/a", "7/b"])), (r"7\,", json!(["7,/e"]))] {
+        let find = json!({ "kind": "parcel", "label": "list", "prefix": prefix, "reverse": true });
+        assert_eq!(ask(&node, "entity_find", find).await.unwrap()["ids"], expected);
+    }
+}
+
+#[test]
+fn summary_follows_its_state_within_the_limit_and_the_quota() -> test::Result {
+    let mesh =
+        LocalMesh::simulated(1).config(|_, config| config.entities.settings.tenant_quota_kib = 2);
+    mesh.run(async |mesh| {
+        let node = mesh.node(0);
+        let misspelled = listed_parcels().label_version("lsit", 1);
+        assert_contains(node.spawn_entities(misspelled).await.unwrap_err(), "no label");
+        node.spawn_entities(listed_parcels()).await?;
+        set(&node, "acme/1", "x,a", 1).await?;
+        set(&node, "acme/1", "x,b", 1).await?;
+
+        let tags = |len| format!("x,{}", "y".repeat(len));
+        assert_contains(set(&node, "acme/1", &tags(1_024), 1).await.unwrap_err(), "summary");
+        assert!(matches!(set(&node, "zeta/1", &tags(700), 1).await, Err(Error::Full(_))));
+        let page = node.find::<Parcel>("list").rows::<String>().await?;
+        assert_eq!(Vec::from_iter(page.rows.into_iter().map(|row| row.summary)), ["x+b"]);
+        Ok(())
+    })
+}
+
 #[test]
 fn new_labels_are_filled_in_after_a_deploy_and_count_against_the_quota() -> test::Result {
     let mesh = LocalMesh::simulated(3).voters(1).config(|index, config| {

@@ -62,12 +62,12 @@ impl TurnChanges {
             || !actions.messages.is_empty()
             || state.is_some();
 
-        let labels = actions.labels.as_ref().unwrap_or(&record.labels);
+        let labels = actions.labels.as_ref().map_or(&record.labels, |new| &new.values);
         let data_len = data_len(
             state.or(record.state.as_ref()),
             reminders.as_ref().unwrap_or(&record.reminders),
             labels,
-        );
+        ) + record.summaries_len(actions.labels.as_ref());
         let sent = actions.messages.iter();
         let sent_len: usize =
             sent.map(|(to, message)| usage::of_message(address, to, message.len())).sum();

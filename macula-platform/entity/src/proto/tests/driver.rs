@@ -229,7 +229,7 @@ impl HostDriver {
             user: None,
             digest: None,
             follower: None,
-            labels: [].into(),
+            labels: crate::StateLabels::default(),
             has_released_state: false,
         };
         let outputs = self.handle(Input::Call(Box::new(attempt), CallResponder(Box::new(drop))));

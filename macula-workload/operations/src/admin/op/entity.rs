@@ -201,6 +201,16 @@ pub struct EntityFind {
     pub kind: String,
     /// Name of the label.
     pub label: String,
+    /// First parts of the values, separated by commas; by default none. A backslash escapes the next character. The other conditions
+    /// apply to the next part.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<String>,
+    /// List the greatest values first; by default false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reverse: bool,
+    /// Also send the values and the summaries; by default false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rows: bool,
     /// Only this value; by default all values.
     pub equals: Option<String>,
     /// Only values from this one on; by default from the least.
@@ -219,8 +229,36 @@ pub struct FoundEntityPage {
     pub ids: Vec<String>,
     /// Value of `after` for the next page; null on the last page.
     pub next: Option<String>,
-    /// True if entities may be missing or wrong, because the labels are not checked since the last move of a shard.
+    /// True if entities may be missing or wrong, because the label is new or has changed, or the kind has no host.
     pub partial: bool,
+    /// Only if the request asks for rows.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rows: Option<Vec<FoundEntityRow>>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct FoundEntityRow {
+    pub id: String,
+    /// Parts of the label's value, each as text.
+    pub parts: Vec<String>,
+    /// Null for a label without a summary.
+    pub summary: Value,
+}
+
+/// Splits a text at the commas that no backslash escapes.
+fn split_parts(text: &str) -> Vec<String> {
+    let mut parts = Vec::new();
+    let mut part = String::new();
+    let mut chars = text.chars();
+    while let Some(next) = chars.next() {
+        match next {
+            ',' => parts.push(std::mem::take(&mut part)),
+            '\\' => part.push(chars.next().unwrap_or(next)),
+            _ => part.push(next),
+        }
+    }
+    parts.push(part);
+    parts
 }
 
 impl Handler for EntityFind {
@@ -228,6 +266,12 @@ impl Handler for EntityFind {
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let mut query = find_by_label(&call.node.entities, self.kind, self.label).max(self.max);
+        for part in self.prefix.as_deref().map(split_parts).unwrap_or_default() {
+            query = query.prefix(part);
+        }
+        if self.reverse {
+            query = query.reverse();
+        }
         if let Some(value) = self.equals {
             query = query.equals(value);
         }
@@ -238,8 +282,25 @@ impl Handler for EntityFind {
             query = query.after(cursor);
         }
 
-        let page = query.await?;
-        Ok(FoundEntityPage { ids: page.ids, next: page.next, partial: page.is_partial })
+        if !self.rows {
+            let page = query.await?;
+            let partial = page.is_partial;
+            return Ok(FoundEntityPage { ids: page.ids, next: page.next, partial, rows: None });
+        }
+
+        let page = query.rows::<AnyValue>().await?;
+        let ids = page.rows.iter().map(|row| row.id.clone()).collect();
+        let rows = page.rows.into_iter().map(|row| FoundEntityRow {
+            id: row.id,
+            parts: row.parts.iter().map(ToString::to_string).collect(),
+            summary: row.summary.0,
+        });
+        Ok(FoundEntityPage {
+            ids,
+            next: page.next,
+            partial: page.is_partial,
+            rows: Some(rows.collect()),
+        })
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {

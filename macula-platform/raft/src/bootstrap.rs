@@ -58,6 +58,13 @@ impl RaftCounters {
         Self { counters, incarnation }
     }
 
+    /// Returns the start time of the node in milliseconds since the Unix epoch, or a later time.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn started_ms(&self) -> u64 {
+        self.incarnation
+    }
+
     /// Returns the starting point of a new cluster. Waits for the disk.
     #[must_use]
     pub fn founding(&self) -> Beginning {

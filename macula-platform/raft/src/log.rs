@@ -133,6 +133,31 @@ impl LogStore {
         Ok(())
     }
 
+    /// Continues in a new file. All earlier writes are in the files up to the returned number.
+    pub(super) async fn begin_file(&self) -> Result<u64, StoreError> {
+        self.flushed().await?;
+        let ended = self.shared.files.newest()?;
+        while self.shared.files.newest()? == ended {
+            self.end_file();
+            self.write_synced(LogRecord::Append(Vec::new())).await?;
+        }
+        Ok(ended)
+    }
+
+    /// Returns true if the log has no entry up to an index.
+    pub(super) fn is_purged_to(&self, index: u64) -> bool {
+        self.tail.lock().purged.is_some_and(|purged| purged.index >= index)
+    }
+
+    /// Removes the files up to a number, whose entries must be purged.
+    pub(super) async fn remove_files_to(&self, number: u64) -> Result<(), StoreError> {
+        self.flushed().await?;
+        let log = Arc::clone(&self.shared);
+        macula_core::threads::spawn_blocking(move || log.files.remove_to(number))
+            .await
+            .map_err(failed)?
+    }
+
     /// Returns all entries from an index on.
     pub(super) async fn entries_from(&self, from: u64) -> Result<Vec<RaftEntry>, StoreError> {
         self.entries(from, u64::MAX, usize::MAX).await

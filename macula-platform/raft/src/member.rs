@@ -2,6 +2,7 @@
 
 mod files;
 mod membership;
+mod scrub;
 
 use std::collections::BTreeSet;
 use std::fmt::{Debug, Display};
@@ -82,6 +83,7 @@ pub struct ConsensusNode<R> {
     read_index: ReadIndexBatch,
     restored: RestoredVoter,
     volume: watch::Receiver<VolumeState>,
+    storage: Arc<dyn FileStorage>,
     /// Target of a transfer of leadership. Proposals are refused meanwhile.
     pub(super) transfer_to: Mutex<Option<MemberId>>,
     _tasks: JoinSet<()>,
@@ -144,7 +146,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         );
 
         let mut tasks = JoinSet::new();
-        let volume = VolumeMonitor::spawn(&mut tasks, &raft, &log, &machine, storage);
+        let volume = VolumeMonitor::spawn(&mut tasks, &raft, &log, &machine, Arc::clone(&storage));
         tasks.spawn(compaction::run(
             raft.clone(),
             log.clone(),
@@ -174,6 +176,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             driver,
             restored,
             volume,
+            storage,
             transfer_to: Mutex::default(),
             _tasks: tasks,
         })

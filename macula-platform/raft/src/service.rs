@@ -255,6 +255,17 @@ impl RaftServer {
         }
     }
 
+    /// Drops an incomplete snapshot of a leader, if this member has applied all of its entries.
+    pub(super) fn drop_outdated_snapshot(&self) {
+        let applied = *self.applied.borrow();
+        // The lock is held while a chunk is written.
+        let Some(mut incoming) = self.incoming.try_lock() else { return };
+        drop(
+            incoming
+                .take_if(|begun| begun.meta.last_log_id.is_none_or(|last| last.index <= applied)),
+        );
+    }
+
     /// Checks that a leader sends no entry of a later one. A leader that was deposed, and does not know it, could.
     fn check_leader(vote: Vote, last: Option<LogId>) -> Result<(), RaftRefusal> {
         match last {

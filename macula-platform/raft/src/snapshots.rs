@@ -26,6 +26,9 @@ const CHUNKS: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("chu
 /// Name of the current snapshot's header.
 const CURRENT: &str = "current";
 
+/// Name of the mark of the last complete scrub. Releases up to 0.3.0 ignore this value.
+const SCRUBBED: &str = "scrubbed";
+
 /// Maximum size of a chunk, in bytes.
 pub const CHUNK_LEN_MAX: usize = 4 << 20;
 
@@ -79,6 +82,8 @@ struct State {
     peak_len: u64,
     /// True if the file is to be shortened once no other snapshot than the current one is in use.
     is_shrink_postponed: bool,
+    /// Mark of the last complete scrub, or 0.
+    scrubbed: u64,
 }
 
 /// Snapshot that can be read as long as this value exists. Clones share it.
@@ -98,6 +103,12 @@ struct SnapshotInUse {
 }
 
 impl State {
+    /// Returns true if no other snapshot than the current one is read or written.
+    fn uses_only_current(&self) -> bool {
+        let current = self.current.as_ref().map(|header| header.number);
+        self.users.keys().all(|number| Some(*number) == current)
+    }
+
     /// Keeps a snapshot from being removed.
     fn register(&mut self, snapshots: &Snapshots, number: u64) -> SnapshotInUse {
         *self.users.entry(number).or_default() += 1;
@@ -186,11 +197,21 @@ impl Snapshots {
             })?,
         };
 
+        let scrubbed: Option<u64> =
+            store.read(|read| Facts::open(read)?.map_or(Ok(None), |facts| facts.get(SCRUBBED)))?;
+        let scrubbed = scrubbed.unwrap_or(0);
+
         let next = current.as_ref().map_or(0, |header| header.number + 1);
         let last = current.as_ref().and_then(|header| header.meta.last_log_id);
         let durability = watch::Sender::new(SnapshotDurability { last, len: 0, has_failed: false });
         // The file has held two snapshots at once.
-        let state = Mutex::new(State { current, next, peak_len: file_len / 2, ..State::default() });
+        let state = Mutex::new(State {
+            current,
+            next,
+            scrubbed,
+            peak_len: file_len / 2,
+            ..State::default()
+        });
         let snapshots = Self(Arc::new(Shared {
             store,
             state,
@@ -274,8 +295,7 @@ impl Snapshots {
         let mut state = self.0.state.lock();
         state.peak_len = state.peak_len.max(len);
         let is_due = has_shrunk(len, state.peak_len);
-        let current = state.current.as_ref().map(|header| header.number);
-        let is_alone = state.users.keys().all(|number| Some(*number) == current);
+        let is_alone = state.uses_only_current();
         state.is_shrink_postponed = is_due && !is_alone;
         drop(state);
 
@@ -295,6 +315,46 @@ impl Snapshots {
     pub(super) fn shrink(&self) -> Result<(), StoreError> {
         self.0.state.lock().peak_len = u64::MAX;
         self.reclaim()
+    }
+
+    /// Replaces the file by one that has only the current snapshot, and the mark of a scrub. Returns false, and keeps
+    /// the file, while another snapshot is in use.
+    pub(super) fn scrub(&self, mark: u64) -> Result<bool, StoreError> {
+        if !self.0.state.lock().uses_only_current() {
+            return Ok(false);
+        }
+        // The copy takes the space of the previous snapshot.
+        self.shrink()?;
+
+        let is_rewritten = self.0.store.rewrite(|old, new| {
+            // No write is active now, so a snapshot that begins after this check has no chunk in the old file.
+            let state = self.0.state.lock();
+            let header = state.current.clone().filter(|_| state.uses_only_current());
+            drop(state);
+            let Some(header) = header else { return Ok(false) };
+
+            let old_chunks = old.open_table(CHUNKS)?;
+            let mut new_chunks = new.open_table(CHUNKS)?;
+            for at in 0..header.chunks {
+                let key = (header.number, at);
+                let missing = || Damage::Missing { what: format!("chunk {at} of the snapshot") };
+                let row = old_chunks.get(key)?.ok_or_else(missing)?;
+                new_chunks.insert(key, row.value())?;
+            }
+            Facts::put(new, CURRENT, &header)?;
+            Facts::put(new, SCRUBBED, &mark)?;
+            Ok(true)
+        })?;
+
+        if is_rewritten {
+            self.0.state.lock().scrubbed = mark;
+        }
+        Ok(is_rewritten)
+    }
+
+    /// Returns the mark of the last complete scrub, or 0.
+    pub(super) fn scrubbed(&self) -> u64 {
+        self.0.state.lock().scrubbed
     }
 
     /// Returns the space of each large snapshot that was still being sent when a small one replaced it. Never ends.

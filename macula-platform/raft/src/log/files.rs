@@ -320,6 +320,29 @@ impl LogFiles {
         self.is_file_ending.store(true, Ordering::Relaxed);
     }
 
+    /// Returns the number of the file that was written last.
+    pub(super) fn newest(&self) -> Result<u64, StoreError> {
+        let newest = self.open.read().as_ref().map(|open| open.end.file);
+        newest.ok_or(StoreError::Failed { file: FILE })
+    }
+
+    /// Removes the files up to a number, whose entries must be purged, and the remains of attempts to create them.
+    pub(super) fn remove_to(&self, number: u64) -> Result<(), StoreError> {
+        self.remove_purged();
+
+        let is_old =
+            |name: &str| SegmentName::parse(name).is_some_and(|name| name.number <= number);
+        for name in self.storage.names().map_err(io)? {
+            if is_old(&name) {
+                return Err(StoreError::Io { file: FILE, why: format!("{name} was not removed") });
+            }
+            if name.strip_suffix(".new").is_some_and(is_old) {
+                self.storage.rename(&name, None).map_err(io)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Gives the files of an earlier release the names of this one.
     pub(super) fn rename_legacy(&self) -> Result<(), StoreError> {
         let mut guard = self.open.write();

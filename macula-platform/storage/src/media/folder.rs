@@ -43,6 +43,11 @@ impl FileStorage for Folder {
         FolderHandle::open(&self.0)?.sync()
     }
 
+    fn rename_over(&self, name: &str, to: &str) -> std::io::Result<()> {
+        std::fs::rename(self.0.join(name), self.0.join(to))?;
+        FolderHandle::open(&self.0)?.sync()
+    }
+
     fn names(&self) -> std::io::Result<Vec<String>> {
         let entries = match std::fs::read_dir(&self.0) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

@@ -262,6 +262,11 @@ impl FileStorage for GuardedFolder {
         FolderHandle::open(path)?.sync()
     }
 
+    fn rename_over(&self, name: &str, to: &str) -> Result<()> {
+        let _unchanged = self.0.checked()?;
+        self.0.folder.rename_over(name, to)
+    }
+
     fn names(&self) -> Result<Vec<String>> {
         self.check_files()?;
         self.0.folder.names()

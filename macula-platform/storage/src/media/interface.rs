@@ -32,6 +32,17 @@ pub trait FileStorage: Debug + Send + Sync + 'static {
     /// If it cannot, for instance because a file has the new name. The file then has one of both names.
     fn rename(&self, name: &str, to: Option<&str>) -> std::io::Result<()>;
 
+    /// Puts a file in the place of another one, in one step. Neither may be open. The change is on disk when this returns.
+    ///
+    /// The default suits a storage whose [`rename`](Self::rename) overwrites files.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot. One of both files then has the name `to`.
+    fn rename_over(&self, name: &str, to: &str) -> std::io::Result<()> {
+        self.rename(name, Some(to))
+    }
+
     /// Returns the simulated latency of writes to disk. Real disks have their own.
     fn lag(&self) -> Option<Arc<dyn SimulatedLatency>> {
         None

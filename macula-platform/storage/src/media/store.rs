@@ -338,6 +338,38 @@ impl DatabaseFile {
         Ok(())
     }
 
+    /// Replaces the file by a new one with the rows that `copy` writes, because free pages keep the bytes of removed
+    /// rows. If `copy` returns false, the file stays, and the result is false. Reads and writes wait meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError`]. The file is the old or the new one then, as after a crash.
+    pub fn rewrite(
+        &self,
+        copy: impl FnOnce(&ReadTransaction, &WriteTransaction) -> Result<bool, StoreError>,
+    ) -> Result<bool, StoreError> {
+        let storage = &*self.storage;
+        let mut opened = self.opened.write();
+        let old = opened.database.as_ref().ok_or(StoreError::Failed { file: self.name })?;
+
+        let temporary = format!("{}.new", self.name);
+        let copied = create_temporary(storage, self.name, &temporary, self.cache_len)
+            .and_then(|new| new.write(|write| copy(&old.begin_read()?, write)));
+        if !matches!(copied, Ok(true)) {
+            // The next attempt removes a file that remains.
+            drop(storage.rename(&temporary, None));
+            return copied.map_err(|error| error.in_file(self.name));
+        }
+
+        // After a failure from here on, the next transaction opens the file.
+        drop(opened.database.take());
+        storage.rename_over(&temporary, self.name).map_err(|error| self.failed(error))?;
+        let new = database(storage, self.name, self.name, self.cache_len);
+        opened.database = Some(new.map_err(|error| error.in_file(self.name))?);
+        opened.generation += 1;
+        Ok(true)
+    }
+
     /// Runs a read transaction.
     ///
     /// # Errors
@@ -372,14 +404,23 @@ fn create(storage: &dyn FileStorage, name: &'static str) -> Result<(), StoreErro
     // An incomplete file cannot be distinguished from a damaged one, so it has another name until it is
     // complete.
     let temporary = format!("{name}.new");
-    if storage.has(&temporary)? {
-        storage.rename(&temporary, None)?;
-    }
-
-    let new = DatabaseFile::new(storage, name, database(storage, name, &temporary, PAGE_CACHE)?);
+    let new = create_temporary(storage, name, &temporary, PAGE_CACHE)?;
     new.write(|_| Ok(()))?;
     drop(new);
     Ok(storage.rename(&temporary, Some(name))?)
+}
+
+/// Creates an empty file that is to get the name `name`. An earlier attempt may have been interrupted.
+fn create_temporary(
+    storage: &dyn FileStorage,
+    name: &'static str,
+    temporary: &str,
+    cache_len: usize,
+) -> Result<DatabaseFile, StoreError> {
+    if storage.has(temporary)? {
+        storage.rename(temporary, None)?;
+    }
+    Ok(DatabaseFile::new(storage, name, database(storage, name, temporary, cache_len)?))
 }
 
 /// Opens the file named `at`. Only a new file may be empty.

@@ -57,6 +57,7 @@ pub use client::map::{Entries, Entry, ForEachLive, LiveMap, Map};
 pub use client::operations::StoreClientInternals;
 pub use client::operator::{ClusterAdmin, VoterHealth};
 pub use client::presence::Presence;
+pub use client::purge::{PurgeOutcome, PurgeReport};
 pub use client::ttl::{TtlPutResponse, put_with_ttl_if};
 pub use client::value::encode_value;
 pub use client::watch::{Watch, WatchInternals, WatchUpdate};

@@ -34,7 +34,8 @@ pub use macula_platform::kv::state::KeyPage;
 pub use macula_platform::kv::{
     Backup, ClusterAdmin, Consistency, Entries, Entry, Error, ForEachLive, GetBuilder,
     InvalidBackup, Kv, LeaseGrant, LeasePage, LeaseStatus, LiveMap, Map, Pages, Presence,
-    PutBuilder, Restore, RestoreReport, TxnResponse, Watch, WatchError, WatchUpdate, encode_value,
+    PurgeOutcome, PurgeReport, PutBuilder, Restore, RestoreReport, TxnResponse, Watch, WatchError,
+    WatchUpdate, encode_value,
 };
 #[doc(no_inline)]
 pub use macula_platform::kv::{

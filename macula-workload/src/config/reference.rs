@@ -19,7 +19,7 @@ pub(super) const MAIN_KEYS: &str = "\
     access.default access.rules \
     relay.use relay.serve nat.port_mapping nat.mdns nat.tcp nat.tcp_ports \
     consensus.expected_voters consensus.quota_kib consensus.role consensus.group consensus.join consensus.folder \
-    consensus.ballast_kib crdt.folder crdt.durable crdt.hold \
+    consensus.ballast_kib consensus.purge_after crdt.folder crdt.durable crdt.hold \
     entities.entities_max entities.version entities.postgres_url_file entities.postgres_ca_file \
     admin.socket admin.listen admin.token_file admin.certificate admin.key admin.audit_folder \
     admin.public_urls admin.public_metrics admin.tokens admin.anonymous.reads \

@@ -17,6 +17,7 @@ pub(super) mod map;
 pub(super) mod operations;
 pub(super) mod operator;
 pub(super) mod presence;
+pub(super) mod purge;
 mod router;
 mod session;
 pub(super) mod ttl;

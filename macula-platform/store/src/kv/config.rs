@@ -58,6 +58,9 @@ macula_core::settings! {
         /// Disk space in KiB that a voter reserves for deletions, in the file `ballast`: at most an eighth of its volume. With 0,
         /// the voter neither reserves space nor limits the store to its volume. This size may differ between voters.
         pub ballast_kib: u64 = 32_768, 0..=16_777_216;
+        /// Time within which deleted and overwritten data leaves the files of all voters: at least a minute, or 0 for no
+        /// periodic purge. A watch that is behind by a third of this time may report a gap.
+        pub purge_after_ms: u64 = 86_400_000, 0..=315_360_000_000, millis "purge_after";
     }
 }
 

@@ -209,6 +209,7 @@ impl World {
         let directory = self.board.at(node(number));
         beside.spawn(service.clone().expire_leases(Arc::clone(&member)));
         beside.spawn(service.clone().limit_history(Arc::clone(&member)));
+        beside.spawn(service.clone().run_purges(Arc::clone(&member)));
         beside.spawn(announce(Arc::clone(&member), Arc::clone(&directory)));
         beside.spawn(find_other_clusters(service, member, directory));
         self.beside.insert(number, beside);

@@ -34,6 +34,7 @@ pub(super) const fn label(request: &KvRequest) -> &'static str {
         KvRequest::Status | KvRequest::Report => "status",
         KvRequest::Change(_) => "change",
         KvRequest::Snapshot => "snapshot",
+        KvRequest::Purge => "purge",
     }
 }
 

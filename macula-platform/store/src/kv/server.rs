@@ -9,6 +9,7 @@ mod history;
 pub mod lease_timers;
 mod leases;
 pub(crate) mod permissions;
+pub(super) mod purge;
 mod quorum;
 pub(super) mod reconfigure;
 mod shares;
@@ -19,7 +20,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::audit::ChangeRecorder;
@@ -98,6 +99,7 @@ pub(super) struct Inner {
     intent: VoterIntent,
     size: OnceLock<StoreSize>,
     volumes: Mutex<volumes::MajorityBounds>,
+    started_at: Instant,
 }
 
 impl StoreServer {
@@ -131,6 +133,7 @@ impl StoreServer {
             intent: VoterIntent::default(),
             size: OnceLock::new(),
             volumes: Mutex::default(),
+            started_at: timer::now(),
         })))
     }
 
@@ -365,6 +368,10 @@ impl StoreServer {
                 made.map_err(KvErrorResponse::incomplete)?;
                 Ok(KvResponse::Changed)
             }
+            KvRequest::Purge => {
+                permissions::check_change(member, caller, None)?;
+                Ok(KvResponse::Purged(Box::pin(self.purge_now(member)).await?))
+            }
             // The caller handles watches.
             KvRequest::Events { .. } => {
                 Err(KvErrorResponse::incomplete("unexpected request for events"))
@@ -433,6 +440,7 @@ impl StoreServer {
             is_forming: self.awaited_voters(member).is_some(),
             quota: Some(self.quota().min(self.volume_limit(member).len_max)),
             volume: member.volume_limit(),
+            scrubbed: Some(member.scrubbed()),
             is_legacy: false,
         }
     }
@@ -574,6 +582,7 @@ fn len_of(response: &KvResponse) -> usize {
         | KvResponse::Status(_)
         | KvResponse::Report(_)
         | KvResponse::Changed
+        | KvResponse::Purged(_)
         | KvResponse::Declined(_) => 0,
     }
 }

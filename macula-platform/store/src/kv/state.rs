@@ -13,6 +13,7 @@ mod applying;
 mod item;
 mod items;
 pub(super) mod log_entry;
+pub(super) mod purges;
 pub(super) mod quota;
 mod results;
 mod sessions;
@@ -26,12 +27,14 @@ use bytes::Bytes;
 use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 
-use super::command::{Event, KeyValue, KvRejection, LeaseId, Revision};
+use super::command::{Event, KeyValue, KvRejection, LeaseId, Revision, SessionHeader};
 use super::limits::{EVENTS_SCAN_MAX, PAGE_LEN_MAX, PAGE_MAX};
 use crate::kv::wire::RawNodeId;
 use item::StoredItem;
 use items::ItemTable;
+use purges::PurgeProgress;
 use sessions::KvSessionTable;
+pub(super) use sessions::SessionResults;
 
 /// Number of events that are compared one by one before a binary search.
 const NEWEST_EVENTS: usize = 4;
@@ -68,6 +71,7 @@ pub struct State {
     /// checkpoints.
     leaders: u64,
     sessions: KvSessionTable,
+    purges: PurgeProgress,
 }
 
 /// Replicated state of a lease. Only the leader's clock determines its end.
@@ -344,6 +348,26 @@ impl State {
     #[must_use]
     pub const fn compacted(&self) -> Revision {
         self.compacted
+    }
+
+    /// Returns the last purge, and the next one.
+    pub(super) const fn purges(&self) -> PurgeProgress {
+        self.purges
+    }
+
+    /// Returns true if keys may have changed since the revision of the last purge.
+    pub(super) fn has_unpurged_changes(&self) -> bool {
+        self.revision > self.purges.revision && !self.is_unused()
+    }
+
+    /// Returns the results that are stored now, of the sessions that have at least `len_min` bytes of them.
+    pub(super) fn session_results(&self, len_min: u64) -> Vec<SessionResults> {
+        self.sessions.results(len_min)
+    }
+
+    /// Returns the header of a command that deletes these results; `None` if none with keys or values is left.
+    pub(super) fn release_header(&self, results: SessionResults) -> Option<SessionHeader> {
+        self.sessions.release_header(results)
     }
 
     /// Returns the leases, to be compared with a later state.

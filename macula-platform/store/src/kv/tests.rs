@@ -15,6 +15,7 @@ mod linear;
 mod live_maps;
 mod maps;
 mod presence;
+mod purges;
 mod readers;
 mod refusals;
 mod reserved;

@@ -141,6 +141,8 @@ pub(super) enum KvRequest {
     },
     /// Answer the request of another node. Needs the feature `kv-forwarding`.
     Forwarded(Forwarded),
+    /// Purge deleted data. Releases up to 0.3.0 do not know this request.
+    Purge,
 }
 
 /// Request that a voter has received from a node, and has checked against its access rules.
@@ -274,6 +276,7 @@ impl KvRequest {
             | Self::Report
             | Self::Change(_)
             | Self::Snapshot
+            | Self::Purge
             | Self::Forward { .. }
             | Self::Forwarded(_) => None,
         }
@@ -281,7 +284,10 @@ impl KvRequest {
 
     /// Returns whether the request concerns a cluster's data.
     pub(super) const fn is_data_request(&self) -> bool {
-        !matches!(self, Self::Status | Self::Report | Self::Change(_) | Self::Snapshot)
+        !matches!(
+            self,
+            Self::Status | Self::Report | Self::Change(_) | Self::Snapshot | Self::Purge
+        )
     }
 
     /// Returns whether a voter may pass the request to the leader.
@@ -304,7 +310,7 @@ impl KvRequest {
 
     /// Returns whether the request is for cluster administration, which has its own service name.
     pub(super) const fn is_admin(&self) -> bool {
-        matches!(self, Self::Change(_) | Self::Snapshot)
+        matches!(self, Self::Change(_) | Self::Snapshot | Self::Purge)
     }
 }
 
@@ -357,6 +363,8 @@ pub(super) enum KvResponse {
     Batch(Vec<Self>),
     /// The request of a batch has to be sent alone. It may have been applied.
     Deferred,
+    /// Position of a purge. The members scrub their files afterwards.
+    Purged(u64),
 }
 
 /// Status of a member.
@@ -415,6 +423,9 @@ pub(crate) struct VoterReport {
     /// Limits of the member's volume.
     #[serde(default)]
     pub(crate) volume: macula_platform_raft::VolumeLimit,
+    /// Position of the last purge that the member's files have completed, or 0. `None` for releases up to 0.3.0.
+    #[serde(default)]
+    pub(crate) scrubbed: Option<u64>,
     /// True if the node runs release 0.1.0, which checks no change and reports only its status.
     #[serde(skip)]
     pub(crate) is_legacy: bool,

@@ -162,6 +162,7 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("raft recover", &["--yes"], With("{}")),
     ("raft transfer", &["a"], With("{}")),
     ("raft snapshot", &[], With("{}")),
+    ("raft purge", &[], With("{}")),
     ("pub", &["a", "b"], With(r#"{ "doubt": "HOSTILE" }"#)),
     ("sub", &["a", "--count", "1"], With(r#"{ "refused_by": "HOSTILE" }"#)),
 ];

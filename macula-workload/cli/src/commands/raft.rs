@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use macula_workload::admin::op::raft::{ClusterStatus, RecoveryPlan};
+use macula_workload::admin::op::raft::{ClusterStatus, PurgeStatus, RecoveryPlan};
 use macula_workload::admin::{AdminRequest, op};
 
 use super::client::{Response, TargetArgs, ensure, send, send_optional};
@@ -111,6 +111,14 @@ pub(super) enum RaftCommand {
     /// Take a snapshot of the data on a voter or learner [default: the node that gets the request].
     #[command(after_help = "Example:\n  macula raft snapshot --node two")]
     Snapshot(OptionalNodeArgs),
+    /// Remove deleted and overwritten data from the history and the files of all voters and learners.
+    ///
+    /// Watches that are more than three seconds behind report a gap. The command exits with 1 if a member still has the data.
+    #[command(after_help = "Example:\n  macula raft purge")]
+    Purge {
+        #[command(flatten)]
+        target: TargetArgs,
+    },
 }
 
 /// Fields that describe the cluster and the state of the node that was asked.
@@ -132,12 +140,33 @@ pub(super) fn run(command: &RaftCommand) -> Result<(), CommandFailure> {
     }
 
     let (target, request, done) = command.clone().into_request();
+    if matches!(command, RaftCommand::Purge { .. }) {
+        return purge(&target, request);
+    }
+
     let status = Response::<ClusterStatus>::new(send_optional(&target, request, &["force"])?)?;
     status.print(&target, |status| format!("{done}{}", format_status(status)))?;
     match command {
         RaftCommand::Status(_) => ensure_available(&status),
         _ => Ok(()),
     }
+}
+
+/// Requests a purge, and fails unless all members have completed it.
+fn purge(target: &TargetArgs, request: AdminRequest) -> Result<(), CommandFailure> {
+    let status = Response::<PurgeStatus>::new(send(target, request)?)?;
+    status.print(target, |status| {
+        let purged = status.members.iter().filter(|member| member.outcome == "purged").count();
+        let verdict = format!(
+            "purged the files of {purged} of {}",
+            count(status.members.len(), "member", "members")
+        );
+        report(&verdict, "", &status.table("members", &["node", "outcome"]))
+    })?;
+    ensure(
+        status.complete,
+        "some members still have deleted data: pending ones continue, and silent ones purge when they return. Upgrade unsupported ones, and purge again",
+    )
 }
 
 /// Formats the status of the cluster.
@@ -235,6 +264,7 @@ impl RaftCommand {
             Self::Status(OptionalNodeArgs { node, target }) => {
                 return (target, op::RaftStatus { node }.into(), String::new());
             }
+            Self::Purge { target } => return (target, op::RaftPurge {}.into(), String::new()),
             Self::Snapshot(OptionalNodeArgs { node, target }) => {
                 (target, "took a snapshot".to_owned(), op::RaftSnapshot { node }.into())
             }

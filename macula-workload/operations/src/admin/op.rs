@@ -48,8 +48,8 @@ pub use mesh::{Connections, Peers};
 pub use node::{Config, LogLevel, Metrics, NodeAudit, NodeEvents, RecentEvents, Status};
 pub(super) use node::{Readiness, render_metrics};
 pub use raft::{
-    RaftAddLearner, RaftAddVoter, RaftRebuild, RaftRecover, RaftRemove, RaftReplace, RaftSnapshot,
-    RaftStatus, RaftTransfer,
+    RaftAddLearner, RaftAddVoter, RaftPurge, RaftRebuild, RaftRecover, RaftRemove, RaftReplace,
+    RaftSnapshot, RaftStatus, RaftTransfer,
 };
 pub use rpc::{RpcCall, RpcList, RpcProviders};
 pub use topics::{Publish, Subscribe, Topics};

@@ -104,6 +104,7 @@ operations! {
     single RaftReplace      "raft_replace"      Operate [POST "/raft/replace"] -> raft::ClusterStatus;
     single RaftTransfer     "raft_transfer"     Operate [POST "/raft/transfer"] -> raft::ClusterStatus;
     single RaftSnapshot     "raft_snapshot"     Operate [POST "/raft/snapshot"] -> raft::ClusterStatus;
+    single RaftPurge        "raft_purge"        Operate [POST "/raft/purge"] -> raft::PurgeStatus;
     single RaftRebuild      "raft_rebuild"      Operate [POST "/raft/rebuild"] -> raft::ClusterStatus;
     single RaftRecover      "raft_recover"      Operate [POST "/raft/recover"] reserve -> raft::RecoveryResult;
 

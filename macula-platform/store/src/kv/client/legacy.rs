@@ -25,6 +25,7 @@ impl VoterReport {
             is_forming: false,
             quota: None,
             volume: macula_platform_raft::VolumeLimit::default(),
+            scrubbed: None,
             is_legacy: true,
         }
     }

@@ -81,6 +81,7 @@ async fn run(service: StoreServer, directory: Arc<dyn NameStore>) {
     tokio::select! {
         () = service.clone().expire_leases(Arc::clone(&member)) => {}
         () = service.clone().limit_history(Arc::clone(&member)) => {}
+        () = service.clone().run_purges(Arc::clone(&member)) => {}
         () = announce(Arc::clone(&member), Arc::clone(&directory)) => {}
         () = find_other_clusters(service.clone(), Arc::clone(&member), directory) => {}
         () = service.follow_volumes(&member) => {}

@@ -1,4 +1,4 @@
-//! Reports to the audit of the node: changes of the cluster, snapshots, restores, and requested resignations.
+//! Reports to the audit of the node: changes of the cluster, snapshots, purges, restores, and requested resignations.
 
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
@@ -66,6 +66,7 @@ impl ChangeReporter {
             KvRequest::Snapshot => {
                 Some(AuditedRequest { action: "raft_snapshot", name: String::new() })
             }
+            KvRequest::Purge => Some(AuditedRequest { action: "raft_purge", name: String::new() }),
             KvRequest::Apply(apply) => match apply.command() {
                 Command::Txn(txn) if txn.then.iter().chain(&txn.otherwise).any(begins_restore) => {
                     Some(AuditedRequest { action: "kv_restore", name: RESTORING.to_owned() })

@@ -57,6 +57,7 @@ pub(super) fn check_keys(
         | KvRequest::Status
         | KvRequest::Report
         | KvRequest::Change(_)
+        | KvRequest::Purge
         | KvRequest::Snapshot => Ok(()),
     }
 }

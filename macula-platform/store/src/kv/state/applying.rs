@@ -146,6 +146,10 @@ impl State {
             Err(error) => return on_result(&KvRejection::Unreadable(error.to_string()).into()),
         };
 
+        if let Some(step) = logged.purge {
+            self.purges.apply(self.index, step);
+        }
+
         let LoggedCommand { is_for_key, is_private, .. } = logged;
         let (request, node) = logged.into();
         self.command(&request, node, on_result);

@@ -5,6 +5,7 @@ use macula_core::identity::NodeId;
 use macula_platform_raft::types;
 use serde::{Deserialize, Serialize};
 
+use super::purges::PurgeStep;
 use crate::kv::command::{Command, KvSessionRequest};
 use crate::kv::wire::{LeaseUse, RawNodeId};
 
@@ -54,6 +55,9 @@ pub(in crate::kv) struct LoggedCommand {
     /// True if the granted lease is for reserved keys. No result depends on it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(in crate::kv) is_private: bool,
+    /// Step of a purge. No result depends on it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::kv) purge: Option<PurgeStep>,
 }
 
 impl LoggedCommand {
@@ -62,7 +66,17 @@ impl LoggedCommand {
         let node = matches!(command, Command::Grant { .. }).then(|| node.into());
         let is_for_key = lease == LeaseUse::Key;
         let is_private = lease == LeaseUse::Subsystem;
-        Self { session, opened, serial, done_below, command, node, is_for_key, is_private }
+        Self {
+            session,
+            opened,
+            serial,
+            done_below,
+            command,
+            node,
+            is_for_key,
+            is_private,
+            purge: None,
+        }
     }
 }
 

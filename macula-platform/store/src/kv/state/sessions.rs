@@ -1,13 +1,32 @@
 //! Stored results of clients' commands, so that a retry has the same result.
+//!
+//! A client acknowledges results with its next command, so the last ones would stay. The leader *releases* them: it
+//! proposes an empty command in the client's session, which acknowledges them at voters of all releases.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use imbl::OrdMap;
+use macula_core::wire::decode;
 use serde::{Deserialize, Serialize};
 
-use super::super::command::{NO_SESSION, SessionHeader};
+use super::super::command::{KvCommandResult, KvRejection, NO_SESSION, SessionHeader};
 use super::super::limits::{ANSWERS_LEN_MAX, ANSWERS_MAX, SESSIONS_MAX};
 use super::results::StoredResult;
+
+/// Serial number of the first release in a session. No client reaches it.
+const RELEASE_SERIAL: u64 = 1 << 63;
+
+/// Maximum number of releases that a session outlasts. Their own results stay, and the client needs half of the limit.
+const RELEASES_MAX: u64 = ANSWERS_MAX as u64 / 4;
+
+/// Results that a session had at one time.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::kv) struct SessionResults {
+    session: u128,
+    opened: u64,
+    last_serial: u64,
+}
 
 /// Stored sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -112,6 +131,31 @@ impl KvSessionTable {
         }
     }
 
+    /// Returns the results that are stored now, of the sessions that have at least `len_min` bytes of them.
+    pub(super) fn results(&self, len_min: u64) -> Vec<SessionResults> {
+        let large = self.by_id.iter().filter(|(_, session)| session.len() >= len_min);
+        let results = large.filter_map(|(id, session)| {
+            let (last_serial, _) = session.results.range(..RELEASE_SERIAL).next_back()?;
+            Some(SessionResults { session: *id, opened: session.opened, last_serial: *last_serial })
+        });
+        results.collect()
+    }
+
+    /// Returns the header of a command that releases these results; `None` if none with keys or values is left.
+    pub(super) fn release_header(&self, results: SessionResults) -> Option<SessionHeader> {
+        let SessionResults { session, opened, last_serial } = results;
+        let stored = self.by_id.get(&session).filter(|stored| stored.opened == opened)?;
+        let (last_with_data, _) =
+            stored.results.range(..=last_serial).rfind(|(_, result)| has_data(result))?;
+
+        let (highest, _) = stored.results.last_key_value()?;
+        let serial = highest.checked_add(1)?.max(RELEASE_SERIAL);
+        // An acknowledgement of all serial numbers ends the session, and the client opens another one.
+        let ends_session = serial - RELEASE_SERIAL >= RELEASES_MAX;
+        let done_below = if ends_session { serial } else { last_with_data + 1 };
+        Some(SessionHeader { session, opened, serial, done_below })
+    }
+
     fn take(&mut self, id: u128) -> Option<ReplicatedSession> {
         let session = self.by_id.remove(&id)?;
         self.by_index.remove(&session.last_index);
@@ -134,6 +178,15 @@ impl KvSessionTable {
     /// Returns all sessions.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u128, ReplicatedSession)> + Send + '_ {
         self.by_id.iter().map(|(id, session)| (*id, session.encoded()))
+    }
+}
+
+/// Returns true if a result, as snapshots have it, contains a key or a value.
+fn has_data(result: &StoredResult) -> bool {
+    match decode::<KvCommandResult>(&Bytes::from(result.clone())) {
+        Ok(KvCommandResult::Done { found, .. }) => found.iter().any(Option::is_some),
+        Ok(KvCommandResult::Refused(KvRejection::Claim { .. })) | Err(_) => true,
+        Ok(_) => false,
     }
 }
 

@@ -10,6 +10,7 @@ use macula_platform_raft::snapshots::CHUNK_LEN_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::item::{ItemView, StoredItem};
+use super::purges::PurgeProgress;
 use super::results::encode;
 use super::sessions::ReplicatedSession;
 use super::{Lease, State};
@@ -59,18 +60,20 @@ struct KvSnapshotHead {
     leaders: u64,
     #[serde(default, skip_serializing_if = "Vector::is_empty")]
     skipped: Vector<(Revision, Revision)>,
+    #[serde(default, skip_serializing_if = "PurgeProgress::is_empty")]
+    purges: PurgeProgress,
 }
 
 impl KvSnapshotHead {
     fn of(state: &State) -> Self {
-        let State { index, revision, compacted, origin, unknown, leaders, .. } = *state;
+        let State { index, revision, compacted, origin, unknown, leaders, purges, .. } = *state;
         let skipped = state.skipped.clone();
-        Self { index, revision, compacted, origin, unknown, leaders, skipped }
+        Self { index, revision, compacted, origin, unknown, leaders, skipped, purges }
     }
 
     fn apply_to(self, state: State) -> State {
-        let Self { index, revision, compacted, origin, unknown, leaders, skipped } = self;
-        State { index, revision, compacted, origin, unknown, leaders, skipped, ..state }
+        let Self { index, revision, compacted, origin, unknown, leaders, skipped, purges } = self;
+        State { index, revision, compacted, origin, unknown, leaders, skipped, purges, ..state }
     }
 }
 

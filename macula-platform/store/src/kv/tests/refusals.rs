@@ -93,7 +93,14 @@ async fn operator_checks_change_itself_when_leader_runs_earlier_release() {
     let status = report.status.clone();
     assert_eq!(
         report,
-        VoterReport { status, quota: None, is_legacy: true, is_current: true, ..own }
+        VoterReport {
+            status,
+            quota: None,
+            scrubbed: None,
+            is_legacy: true,
+            is_current: true,
+            ..own
+        }
     );
 
     let operator = world.client_at(2, true).operator();

@@ -231,6 +231,7 @@ fn guarded_requests(lease: u64, revision: u64, follower: u8) -> Vec<KvRequest> {
         },
         KvRequest::KeepAlive(lease),
         KvRequest::Snapshot,
+        KvRequest::Purge,
         KvRequest::Writes { commands: vec![wire::write(&commands[0]).unwrap()], group: None },
         KvRequest::Reads { keys: vec![key.clone()], level, group: None },
         KvRequest::Forward { to: other, request: Box::new(get()) },

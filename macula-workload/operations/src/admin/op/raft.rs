@@ -315,6 +315,38 @@ impl Handler for RaftSnapshot {
     }
 }
 
+/// Remove deleted and overwritten data from the history and the files of all voters and learners.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RaftPurge {}
+
+/// Result of a purge.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PurgeStatus {
+    /// True if the data has left the files of all voters and learners.
+    pub complete: bool,
+    pub members: Vec<PurgeMemberFields>,
+}
+
+/// Outcome of a purge at a voter or learner.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct PurgeMemberFields {
+    pub node: String,
+    /// `purged`, `pending`, `silent` or `unsupported`.
+    pub outcome: String,
+}
+
+impl Handler for RaftPurge {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let report = call.node.consensus.kv.purge().await?;
+        let members = report.members.iter().map(|(node, outcome)| PurgeMemberFields {
+            node: node.to_string(),
+            outcome: outcome.as_str().to_owned(),
+        });
+        Ok(PurgeStatus { complete: report.is_complete(), members: members.collect() })
+    }
+}
+
 /// Rebuild the damaged files of this voter from the other voters.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

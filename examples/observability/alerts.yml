@@ -165,6 +165,13 @@ groups:
         annotations:
           summary: "Entities on {{ $labels.instance }} do not work: {{ $labels.kind }}"
           action: "`macula status` and `macula entity list` on that machine name the entities and the cause."
+      - alert: MaculaEntityNearlyFull
+        expr: macula_node_finding{kind=~"entity_nearly_full"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "An entity on {{ $labels.instance }} is near its limit of 1 MB"
+          action: "`macula status` on that machine names the entity. Remove data, or keep the parts that grow in a collection."
       - alert: MaculaEntityCommitsFail
         expr: (sum by (instance) (rate(macula_entity_commits_total{outcome=~"full|failed"}[5m])) or vector(0)) > 0
         for: 10m

@@ -45,15 +45,18 @@
 mod call;
 mod context;
 mod cron;
+mod decoded;
 mod follower;
 #[doc(hidden)]
 pub mod generated;
 mod hosting;
 mod instance;
 mod labels;
+mod mutability;
 mod request;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 pub use call::{EntityCall, EntityRef, StateRead};
 pub use context::EntityContext;
@@ -71,3 +74,4 @@ pub use macula_platform::entity::{
     EntityLog, EntityLogRange, EntityMap, EntityMapKey, EntityMapRange,
 };
 pub use request::{Entity, Request};
+pub use versions::StateVersions;

@@ -433,7 +433,19 @@ impl HostEffects {
         }
 
         self.shard_log.observe(TokioClock.now(), &report.kind, report.shards);
-        self.runtime.0.reports.lock().insert(Arc::clone(&report.kind), report);
+
+        let nearly_full = report.nearly_full.clone();
+        let last = self.runtime.0.reports.lock().insert(Arc::clone(&report.kind), report);
+        let logged = last.map(|last| last.nearly_full).unwrap_or_default();
+        for (entity, len) in nearly_full {
+            if !logged.contains_key(&entity) {
+                tracing::warn!(
+                    %entity,
+                    len,
+                    "an entity is near its limit of 1 MB: keep the parts that grow in an `EntityLog` or an `EntityMap`"
+                );
+            }
+        }
     }
 }
 
@@ -480,7 +492,13 @@ impl Drop for HostEffects {
         *self.runtime.0.host.write() = None;
         let reports = std::mem::take(&mut *self.runtime.0.reports.lock());
         for kind in reports.into_keys() {
-            self.record(KindReport { kind, active: 0, shards: 0, problems: Vec::new() });
+            self.record(KindReport {
+                kind,
+                active: 0,
+                shards: 0,
+                problems: Vec::new(),
+                nearly_full: BTreeMap::new(),
+            });
         }
     }
 }

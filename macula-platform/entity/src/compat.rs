@@ -21,6 +21,7 @@ use macula_core::identity::NodeId;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::placement::table::{HostEntry, KindTable, PlacementTable};
+use crate::state_version::VersionedState;
 use crate::store::SharedEntityStore;
 use crate::wire::{FOLLOW_REQUEST, Request, Response};
 
@@ -42,6 +43,17 @@ pub(crate) fn target_version(table: &KindTable) -> Option<&str> {
 /// Returns true if all hosts of a kind read extended records.
 pub(crate) fn allows_extended(table: &KindTable) -> bool {
     table.hosts.values().all(|host| host.offer.reads_extended)
+}
+
+/// Checks that a kind with a host up to release 0.3.0 may store a state.
+pub(crate) fn check_state_version(address: &EntityAddress, state: &[u8]) -> Result<(), Error> {
+    if !VersionedState::is_tagged(state) {
+        return Ok(());
+    }
+    Err(Error::Unavailable(format!(
+        "the state of {address} is unchanged, because a host of its kind runs a release of Macula without versions of states: \
+         upgrade all hosts, or deploy with `store_previous` until then"
+    )))
 }
 
 /// Kinds with a host of an earlier release, which limits what their owners may store.

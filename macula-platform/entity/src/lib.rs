@@ -7,7 +7,7 @@
 //!
 //! | part | subject |
 //! |---|---|
-//! | `limits`, `error`, `address`, `config`, `metrics`, `label_value`, `wire` | values that all parts share |
+//! | `limits`, `error`, `address`, `config`, `metrics`, `label_value`, `state_version`, `wire` | values that all parts share |
 //! | `store` | ordered rows with fenced commits, and the choice of a store |
 //! | `rows` | keys and values that entities have there |
 //! | `placement` | the table of the owners of shards, and a node's copy of it |
@@ -58,6 +58,7 @@ mod proto;
 mod rows;
 mod runtime;
 mod service;
+mod state_version;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -105,5 +106,6 @@ pub use {
     address::{QUEUE_KIND, check_identifier, check_name},
     client::follow::EncodedFollower,
     rows::own::{OwnRows, RowActions},
+    state_version::VersionedState,
     wire::{FOLLOW_REQUEST, RELABEL_REQUEST},
 };

@@ -20,6 +20,7 @@ mod quotas;
 mod repairs;
 mod shelf;
 mod reverse_ranges;
+mod state_versions;
 mod stores;
 mod trials;
 mod views;

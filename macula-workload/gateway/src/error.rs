@@ -79,7 +79,7 @@ impl ClientFailure {
                 "the request conflicts with another one: give each its own idempotency key"
             }
             ErrorCode::NotFound => "no node serves the request",
-            ErrorCode::Full => "a store or a queue is full",
+            ErrorCode::Full => "an entity, a store or a queue is full",
             ErrorCode::Overloaded | ErrorCode::Unavailable => {
                 "the request cannot be handled now: try again later"
             }

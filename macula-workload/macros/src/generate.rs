@@ -6,7 +6,7 @@ use syn::ext::IdentExt as _;
 use syn::{Index, Path};
 
 use crate::method::{RequestField, RequestMethod, generated_at, name_of};
-use crate::options::BlockOptions;
+use crate::options::{BlockOptions, VersionChain};
 
 /// Writes the traits of a kind and of its requests, the list of the requests, and the calls.
 pub(crate) fn kind(
@@ -14,8 +14,9 @@ pub(crate) fn kind(
     state: &Path,
     requests: &[RequestMethod],
 ) -> TokenStream {
-    let BlockOptions { kind, library } = options;
+    let BlockOptions { kind, library, versions } = options;
     let module = quote!(#library::entity);
+    let versions = versions.as_ref().map(|versions| state_versions(&module, versions));
     let types = requests.iter().map(|request| request_type(&module, state, request));
     let handlers = requests.iter().map(|request| handler(library, state, request));
     let reports = requests.iter().filter_map(|request| report(library, state, request));
@@ -42,6 +43,7 @@ pub(crate) fn kind(
 
         impl #module::Entity for #state {
             const KIND: &'static str = #kind;
+            #versions
         }
 
         impl #state {
@@ -79,6 +81,23 @@ pub(crate) fn kind(
                 #follow
             }
         };
+    }
+}
+
+/// Writes the method that lists the versions of the state.
+fn state_versions(module: &TokenStream, versions: &VersionChain) -> TokenStream {
+    let VersionChain { oldest, earlier, stores_previous } = versions;
+    let last_step = if *stores_previous { quote!(then_storing_previous) } else { quote!(then) };
+    let chain = match earlier.split_first() {
+        Some((first, rest)) => {
+            quote!(#module::StateVersions::<#first>::new(#oldest) #(.then::<#rest>())* .#last_step::<Self>())
+        }
+        None => quote!(#module::StateVersions::new(#oldest)),
+    };
+    quote! {
+        fn state_versions() -> #module::StateVersions<Self> {
+            #chain
+        }
     }
 }
 
@@ -165,6 +184,7 @@ fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream
         request;
     let library = located_at(request, library);
     let span = type_name.span();
+    let is_read_only = request.is_read_only;
 
     let arguments = request.fields.iter().enumerate().map(|(index, RequestField { name, .. })| {
         let index = Index::from(index);
@@ -188,6 +208,7 @@ fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream
             type Reply = #reply;
 
             const IS_PRIVATE: bool = #is_private;
+            const IS_READ_ONLY: bool = #is_read_only;
 
             fn name() -> &'static str {
                 #stored_name

@@ -30,8 +30,8 @@ use self::options::BlockOptions;
 ///
 /// # Methods
 ///
-/// A request takes `&mut self`, or `&self` if the state is `Sync`. Its parameters own their values, and implement `Serialize`
-/// and `Deserialize`. A further parameter of the type `&EntityContext<Self>` gets the context.
+/// A request takes `&mut self`, or `&self` if it only reads and the state is `Sync`. Its parameters own their values, and
+/// implement `Serialize` and `Deserialize`. A further parameter of the type `&EntityContext<Self>` gets the context.
 ///
 /// The method returns its reply, or a type named `Result` whose error converts into `macula_workload::Error`. After an error,
 /// nothing is committed. Items without `async` stay as they are. Put async helpers into another `impl` block.
@@ -41,6 +41,9 @@ use self::options::BlockOptions;
 /// | on the block | effect |
 /// |---|---|
 /// | `#[entity(kind = "cart")]` | Stored name of the kind: 1 to 64 ASCII letters, digits, `_` and `-`. Required |
+/// | `#[entity(version = 2, from = CartV1)]` | Version of the state, and the previous type, which `From` or `TryFrom` converts. The default is version 1. See `docs/changing-types.md` in the manual |
+/// | `#[entity(version = 3, from = [CartV1, CartV2])]` | Several earlier types, from the oldest. Each converts into the next |
+/// | `#[entity(store_previous)]` | Still stores the previous version, through the reverse conversion, so that the deploy can be rolled back |
 /// | `#[entity(crate = path)]` | Path of `macula_workload`, if the program has renamed it |
 ///
 /// | on a method | effect |

@@ -38,6 +38,8 @@ pub(crate) struct RequestMethod {
     pub(crate) reply: Type,
     pub(crate) is_fallible: bool,
     pub(crate) is_private: bool,
+    /// True if the method takes `&self`.
+    pub(crate) is_read_only: bool,
     pub(crate) is_report: bool,
     pub(crate) is_tuple: bool,
 }
@@ -90,6 +92,7 @@ impl RequestMethod {
             context_index,
             is_fallible,
             is_private: options.is_private || options.is_report,
+            is_read_only: takes_shared_self(signature),
             is_report: options.is_report,
             is_tuple: options.is_tuple || options.is_report,
         };
@@ -172,6 +175,11 @@ fn select(attributes: &[Attribute], names: &[&str]) -> Vec<Attribute> {
 fn segment_named<'a>(ty: &'a Type, name: &str) -> Option<&'a PathSegment> {
     let Type::Path(ty) = ungrouped(ty) else { return None };
     ty.path.segments.last().filter(|last| last.ident == name)
+}
+
+fn takes_shared_self(signature: &Signature) -> bool {
+    let receiver = signature.receiver().map(|receiver| &*receiver.ty);
+    matches!(receiver, Some(Type::Reference(to)) if to.mutability.is_none())
 }
 
 fn check_signature(signature: &Signature) -> Result<()> {

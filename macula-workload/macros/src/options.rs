@@ -4,8 +4,8 @@
 
 use proc_macro2::{Span, TokenStream};
 use syn::meta::ParseNestedMeta;
-use syn::parse::{Parse, Parser as _};
-use syn::{Attribute, Error, Ident, LitStr, Path, Result, parse_quote};
+use syn::parse::{Parse, ParseStream, Parser as _};
+use syn::{Attribute, Error, Ident, LitInt, LitStr, Path, Result, Type, parse_quote};
 
 const KIND_LEN_MAX: usize = 64;
 const NAME_LEN_MAX: usize = 256;
@@ -15,16 +15,25 @@ pub(crate) struct BlockOptions {
     pub(crate) kind: String,
     /// Path of `macula_workload`.
     pub(crate) library: Path,
+    pub(crate) versions: Option<VersionChain>,
 }
 
 impl BlockOptions {
     pub(crate) fn parse(tokens: TokenStream, errors: &mut Vec<Error>) -> Self {
         let mut kind = None;
         let mut library = None;
-        let parser = syn::meta::parser(|option| match key_of(&option).as_str() {
+        let mut version = None;
+        let mut from = None;
+        let mut stores_previous = false;
+        let parser = syn::meta::parser(|option| {
+            match key_of(&option).as_str() {
             "kind" => set(&mut kind, &option),
+            "version" => set(&mut version, &option),
+            "from" => set(&mut from, &option),
+            "store_previous" => enable(&mut stores_previous, &option),
             "crate" => set(&mut library, &option),
-            _ => Err(option.error("unknown option: `#[entity]` has `kind` and `crate`")),
+            _ => Err(option.error("unknown option: `#[entity]` has `kind`, `version`, `from`, `store_previous` and `crate`")),
+        }
         });
 
         let kind = parser.parse2(tokens).and_then(|()| checked_kind(kind));
@@ -32,7 +41,67 @@ impl BlockOptions {
             errors.push(error);
             String::new()
         });
-        Self { kind, library: library.unwrap_or_else(|| parse_quote!(::macula_workload)) }
+        let versions = VersionChain::new(version, from, stores_previous).unwrap_or_else(|error| {
+            errors.push(error);
+            None
+        });
+        Self { kind, library: library.unwrap_or_else(|| parse_quote!(::macula_workload)), versions }
+    }
+}
+
+/// Versions of a state.
+pub(crate) struct VersionChain {
+    /// Oldest version that the program reads.
+    pub(crate) oldest: u32,
+    /// Types of the versions before the current one, from the oldest.
+    pub(crate) earlier: Vec<Type>,
+    pub(crate) stores_previous: bool,
+}
+
+impl VersionChain {
+    fn new(
+        version: Option<LitInt>,
+        from: Option<EarlierTypes>,
+        stores_previous: bool,
+    ) -> Result<Option<Self>> {
+        let Some(literal) = version else {
+            if from.is_some() || stores_previous {
+                let text = "a conversion needs the number of the new version: add `version = 2`";
+                return Err(Error::new(Span::call_site(), text));
+            }
+            return Ok(None);
+        };
+
+        let version: u32 = literal.base10_parse()?;
+        let has_from = from.is_some();
+        let earlier = from.map(|from| from.0).unwrap_or_default();
+        let oldest = version.saturating_sub(u32::try_from(earlier.len()).unwrap_or(u32::MAX));
+        let text = if oldest == 0 {
+            "versions begin at 1, and each type in `from` is one version before the next"
+        } else if version > 1 && !has_from {
+            "name the previous type with `from = TYPE`, or write `from = []` if no earlier state is stored"
+        } else if stores_previous && earlier.is_empty() {
+            "`store_previous` needs the previous type in `from`"
+        } else {
+            return Ok(Some(Self { oldest, earlier, stores_previous }));
+        };
+        Err(Error::new(literal.span(), text))
+    }
+}
+
+/// Value of `from`: one type, or a list of types in brackets.
+struct EarlierTypes(Vec<Type>);
+
+impl Parse for EarlierTypes {
+    fn parse(input: ParseStream<'_>) -> Result<Self> {
+        if !input.peek(syn::token::Bracket) {
+            return Ok(Self(vec![input.parse()?]));
+        }
+
+        let list;
+        syn::bracketed!(list in input);
+        let types = list.parse_terminated(<Type as Parse>::parse, syn::Token![,])?;
+        Ok(Self(types.into_iter().collect()))
     }
 }
 

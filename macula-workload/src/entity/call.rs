@@ -85,7 +85,7 @@ impl<E: Entity> EntityRef<E> {
     /// Reads the state from the entity's owner. An id without a state has the default.
     ///
     /// The read waits for its turn as a call does, and writes nothing. The state has all changes that were acknowledged before
-    /// the read began, and only committed ones.
+    /// the read began, and only committed ones. The caller converts a state of an earlier [version](super::StateVersions).
     ///
     /// Awaiting it gives the state, or an [`Error`]: [`Forbidden`](Error::Forbidden) for a
     /// [private state](super::Entities::private_state), and [`Unsupported`](Error::Unsupported) while the owner runs a release
@@ -95,7 +95,8 @@ impl<E: Entity> EntityRef<E> {
     ///
     /// The future can be dropped at any time.
     pub fn state(&self) -> StateRead<E> {
-        let body = wire::encode(&()).map_err(|error| Error::Invalid(error.to_string()));
+        let version = E::state_versions().current();
+        let body = wire::encode(&version).map_err(|error| Error::Invalid(error.to_string()));
         StateRead(
             self.call_with(body.map(|body| EntityMessage { name: STATE_REQUEST.to_owned(), body })),
         )
@@ -206,10 +207,13 @@ impl<E: Entity> IntoFuture for StateRead<E> {
             let state = send(&self.0.runtime, None, request).await;
             let state = state.map_err(|error| read_error(&address, error))?;
 
-            wire::from_body(&state, &REPLY_LIMITS).map_err(|error| {
+            let undecodable = |reason: String| {
                 let name = std::any::type_name::<E>();
-                Error::Undecodable(format!("the state of {address} is no {name}: {error}"))
-            })
+                Error::Undecodable(format!("the state of {address} is no {name}: {reason}"))
+            };
+            wire::validate(&state, &REPLY_LIMITS)
+                .map_err(|error| undecodable(error.to_string()))?;
+            E::state_versions().decode(&state).map_err(|error| undecodable(error.to_string()))
         })
     }
 }

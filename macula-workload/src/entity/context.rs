@@ -3,6 +3,7 @@
 use std::any::{Any, type_name};
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use macula_core::clock::{Clock as _, TokioClock};
@@ -56,13 +57,14 @@ pub(super) type ProvidedValues = Arc<[Box<dyn Any + Send + Sync>]>;
 #[debug("EntityContext {{ address: {address:?}, .. }}")]
 pub struct EntityContext<E> {
     runtime: EntityRuntime,
-    address: EntityAddress,
+    pub(super) address: EntityAddress,
     provided: ProvidedValues,
     attempt: u32,
     barrier: CommitBarrier,
     user: Option<Arc<str>>,
     /// Behind a lock, so that `cx.tell(cx.tenant(), …)` compiles.
     pub(super) actions: Mutex<TurnActions>,
+    pub(super) overwrites_state: AtomicBool,
     kind: PhantomData<fn() -> E>,
 }
 
@@ -87,6 +89,7 @@ impl<E: Entity> EntityContext<E> {
             barrier,
             user,
             actions: Mutex::default(),
+            overwrites_state: AtomicBool::new(false),
             kind: PhantomData,
         }
     }
@@ -152,6 +155,15 @@ impl<E: Entity> EntityContext<E> {
                 type_name::<T>()
             ))
         })
+    }
+
+    /// Stores the state as this handler leaves it, without the stored fields that its type does not know.
+    ///
+    /// To clear a state completely, call this and set `*self = Self::default()`. A state of another
+    /// [version](super::StateVersions) is stored again even if the handler does not change it.
+    #[doc(alias("clear", "ClearStateAsync"))]
+    pub fn overwrite_state(&self) {
+        self.overwrites_state.store(true, Ordering::Relaxed);
     }
 
     /// Sends this entity a request after a delay, in place of an earlier reminder with this name.

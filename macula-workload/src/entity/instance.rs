@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use macula_core::supervision::Backoff;
-use macula_core::wire::{self, SerializeError};
+use macula_core::wire;
 use macula_platform::entity::{
     EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRuntime, EntityTurn, Error,
     REPLY_LIMITS, StateLabels, TurnOutcome,
@@ -16,19 +16,25 @@ use macula_platform::entity::{
 use super::context::{EntityContext, ProvidedValues};
 use super::cron::unwrap_tick;
 use super::labels::KindLabels;
+use super::decoded::{DecodedState, decode_state, unencodable};
 use super::request::{self, Entity, Request, STATE_REQUEST};
 
 /// Function that decodes a request, handles it, and encodes the reply.
-pub(super) type RequestFn<E> =
-    for<'a> fn(Bytes, &'a mut E, &'a mut EntityContext<E>) -> BoxFuture<'a, Result<Bytes, Error>>;
+pub(super) type RequestFn<E> = for<'a> fn(
+    Bytes,
+    &'a mut DecodedState<E>,
+    &'a mut EntityContext<E>,
+) -> BoxFuture<'a, Result<Bytes, Error>>;
 
 pub(super) fn handle<'a, E: Entity, R: Request<E>>(
     body: Bytes,
-    state: &'a mut E,
+    state: &'a mut DecodedState<E>,
     cx: &'a mut EntityContext<E>,
 ) -> BoxFuture<'a, Result<Bytes, Error>> {
     Box::pin(async move {
         let request = request::decode::<E, R>(&body)?;
+        let state =
+            state.lend(R::IS_READ_ONLY).map_err(|error| unencodable(&cx.address, &error))?;
         let reason = match request.handle(state, cx).await {
             Ok(reply) => match wire::encode_readable(&reply) {
                 Ok(reply) => match wire::validate(&reply, &REPLY_LIMITS) {
@@ -108,7 +114,8 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
     }
 
     fn check_state(&self, address: &EntityAddress, state: Bytes) -> Result<(), Error> {
-        DecodedState::<E>::new(address, Some(state)).map(drop)
+        let mut state = DecodedState::<E>::new(address, Some(state))?;
+        state.lend(false).map(|_| ()).map_err(|error| unencodable(address, &error))
     }
 
     fn normal_form(&self, request: &EntityMessage) -> Option<Vec<u8>> {
@@ -139,59 +146,8 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
 
 struct TypedInstance<E> {
     kind: Arc<KindHandlers<E>>,
-    /// State after the last turn, if that has succeeded.
+    /// State after the last turn, if that has succeeded or has only read.
     decoded: Option<DecodedState<E>>,
-}
-
-struct DecodedState<E> {
-    value: E,
-    stored: Option<Bytes>,
-    /// Encoding of the value, which differs from the stored bytes if those have unknown fields or another order.
-    baseline: Bytes,
-}
-
-impl<E: Entity> DecodedState<E> {
-    fn new(address: &EntityAddress, stored: Option<Bytes>) -> Result<Self, Error> {
-        let value = match &stored {
-            Some(bytes) => decode_state(address, bytes)?,
-            None => E::default(),
-        };
-        let baseline = wire::encode(&value).map_err(|error| unencodable(address, &error))?;
-        Ok(Self { value, stored, baseline })
-    }
-
-    /// Returns the bytes to store, if the value has changed.
-    fn take_change(&mut self) -> Result<Option<Bytes>, SerializeError> {
-        let encoded = wire::encode(&self.value)?;
-        if encoded == self.baseline {
-            return Ok(None);
-        }
-
-        let stored = match &self.stored {
-            // Bytes that differ from the baseline may have fields of another version, which must stay.
-            Some(stored) if *stored != self.baseline => wire::encode_over(&self.value, stored)?,
-            // The next activation has to decode the bytes, so the plain encoding is used only if that works.
-            _ if wire::decode::<E>(&encoded).is_ok() => encoded.clone(),
-            _ => wire::encode_readable(&self.value)?,
-        };
-
-        // Equal bytes share one buffer.
-        self.baseline = if stored == encoded { stored.clone() } else { encoded };
-        self.stored = Some(stored);
-        Ok(self.stored.clone())
-    }
-}
-
-fn decode_state<E: Entity>(address: &EntityAddress, stored: &[u8]) -> Result<E, Error> {
-    wire::decode(stored).map_err(|error| {
-        Error::Undecodable(format!(
-            "the stored state of {address} cannot be decoded, and is kept: {error}"
-        ))
-    })
-}
-
-fn unencodable(address: &EntityAddress, error: &SerializeError) -> Error {
-    Error::Failed(format!("the state of {address} cannot be encoded: {error}"))
 }
 
 impl<E: Entity> EntityInstance for TypedInstance<E> {
@@ -202,19 +158,14 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             let address = &turn.address;
             let handler = kind.handler_of(&turn)?;
 
-            // A handler that fails may leave the value half changed, so the cache stays empty until the handler has succeeded.
+            // A handler that fails may leave the value half changed, so the cache stays empty while the handler runs.
             // The cached value counts only if the host passes the bytes that belong to it.
-            let cached = self.decoded.take().filter(|decoded| decoded.stored == turn.state);
+            let cached =
+                self.decoded.take().filter(|decoded| decoded.belongs_to(turn.state.as_ref()));
             let mut state = cached.map_or_else(|| DecodedState::new(address, turn.state), Ok)?;
 
             let Some(handler) = handler else {
-                // The stored bytes also have the fields that only the caller's version knows.
-                let state = self.decoded.insert(state);
-                let reply = match &state.stored {
-                    Some(stored) => stored.clone(),
-                    None => wire::encode_readable(&state.value)
-                        .map_err(|error| unencodable(address, &error))?,
-                };
+                let reply = self.decoded.insert(state).state_reply(address, &turn.message.body)?;
                 return Ok(TurnOutcome { reply, ..TurnOutcome::default() });
             };
 
@@ -227,9 +178,20 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
                 turn.user,
             );
             *cx.actions.get_mut() = actions;
-            let reply = handler(turn.message.body, &mut state.value, &mut cx).await?;
+            let result = handler(turn.message.body, &mut state, &mut cx).await;
+            let reply = match result {
+                Ok(reply) => reply,
+                Err(error) => {
+                    if !state.may_differ() {
+                        self.decoded = Some(state);
+                    }
+                    return Err(error);
+                }
+            };
 
-            let change = state.take_change().map_err(|error| unencodable(address, &error))?;
+            let overwrites = *cx.overwrites_state.get_mut();
+            let change =
+                state.take_change(overwrites).map_err(|error| unencodable(address, &error))?;
             self.decoded = Some(state);
             Ok(TurnOutcome { reply, state: change, actions: cx.actions.into_inner() })
         })

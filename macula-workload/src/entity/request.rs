@@ -4,10 +4,11 @@ use macula_core::wire;
 pub(super) use macula_platform::entity::STATE_REQUEST;
 use macula_platform::entity::{EntityMessage, Error};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde::de::value::{self, MapDeserializer};
+use serde::de::value::MapDeserializer;
+use serde::de::{self, DeserializeOwned};
 
 use super::context::EntityContext;
+use super::versions::StateVersions;
 
 /// Bodies without fields, in MessagePack: the nil of a command without a body, and the empty array of a unit struct.
 const EMPTY_BODIES: [&[u8]; 2] = [&[0xc0], &[0x90]];
@@ -15,13 +16,18 @@ const EMPTY_BODIES: [&[u8]; 2] = [&[0xc0], &[0x90]];
 /// State of a kind of entity. An entity that has no stored state has the default.
 ///
 /// The state is stored with the names of its fields. Give a new field `#[serde(default)]`. A node whose version does not know
-/// a stored field keeps it.
+/// a stored field keeps it. For other changes of the type, give the state a new [version](StateVersions).
 ///
 /// [`#[entity]`](macro@crate::entity) implements this trait.
 #[doc(alias("grain", "virtual actor", "durable object", "DurableStateBehavior"))]
 pub trait Entity: Default + Serialize + DeserializeOwned + Send + 'static {
     /// Name of the kind: 1 to 64 ASCII letters, digits, `_` and `-`. Stored data depends on it.
     const KIND: &str;
+
+    /// Returns the version of the state, with the conversions from earlier ones. The default is version 1.
+    fn state_versions() -> StateVersions<Self> {
+        StateVersions::new(1)
+    }
 }
 
 /// Request to the entities of kind `E`: for a call, a message or a reminder.
@@ -51,6 +57,12 @@ pub trait Request<E: Entity>: Serialize + DeserializeOwned + Send + 'static {
 
     /// True if the request is only for reminders and messages. The owner then refuses each call with [`Error::Forbidden`].
     const IS_PRIVATE: bool = false;
+
+    /// True if the handler never changes the state, as a method with `&self`. The owner then does not encode the state to
+    /// look for a change, so the cost of the request does not grow with the state.
+    ///
+    /// If the handler changes the state nevertheless, later requests may or may not see that change.
+    const IS_READ_ONLY: bool = false;
 
     /// Returns the name under which the request is sent and stored: by default that of the type, without its module.
     ///
@@ -87,16 +99,35 @@ pub(super) fn encode<E: Entity, R: Request<E>>(request: &R) -> Result<EntityMess
     Ok(message)
 }
 
+/// Reason why a request cannot be decoded from a body without fields.
+#[derive(Debug, thiserror::Error)]
+enum EmptyBodyError {
+    #[error("missing field `{0}`")]
+    MissingField(&'static str),
+    #[error("the request is no struct with optional fields")]
+    Other,
+}
+
+impl de::Error for EmptyBodyError {
+    fn custom<T: std::fmt::Display>(_: T) -> Self {
+        Self::Other
+    }
+
+    fn missing_field(field: &'static str) -> Self {
+        Self::MissingField(field)
+    }
+}
+
 /// Decodes a request. An empty body stands for a struct without its optional fields.
 pub(super) fn decode<E: Entity, R: Request<E>>(body: &[u8]) -> Result<R, Error> {
     wire::decode(body).or_else(|error| {
         let mut reason = error.to_string();
         if EMPTY_BODIES.contains(&body) {
-            let fields = MapDeserializer::<_, value::Error>::new(std::iter::empty::<((), ())>());
-            match R::deserialize(fields).map_err(|error| error.to_string()) {
+            let fields = MapDeserializer::<_, EmptyBodyError>::new(std::iter::empty::<((), ())>());
+            match R::deserialize(fields) {
                 Ok(request) => return Ok(request),
-                Err(missing) if missing.starts_with("missing field") => reason = missing,
-                Err(_) => {}
+                Err(missing @ EmptyBodyError::MissingField(_)) => reason = missing.to_string(),
+                Err(EmptyBodyError::Other) => {}
             }
         }
 

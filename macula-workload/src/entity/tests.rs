@@ -10,10 +10,12 @@ mod cron;
 mod encoding;
 mod following;
 mod labels;
+mod large_states;
 mod state;
 mod stores;
 mod times;
 mod users;
+mod versions;
 
 use std::time::Duration;
 

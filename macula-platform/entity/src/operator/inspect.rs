@@ -1,5 +1,6 @@
 //! Views for operators: the placement, stored entities, and the kinds of this node.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -73,6 +74,8 @@ pub struct KindStatus {
     pub active: usize,
     /// Entities that fail, each with the reason.
     pub failing: Vec<(EntityAddress, String)>,
+    /// Entities near the limit of their size, each with the bytes of its state and reminders.
+    pub nearly_full: BTreeMap<EntityAddress, usize>,
 }
 
 /// Ids of stored entities, in order.
@@ -266,6 +269,7 @@ impl EntityRuntime {
             kind: report.kind.to_string(),
             active: report.active,
             failing: report.problems.clone(),
+            nearly_full: report.nearly_full.clone(),
         });
         status.collect()
     }

@@ -94,6 +94,13 @@ impl EntityRuntime {
             }
         }
 
+        // An owner up to release 0.3.0 might accept a state with a version, and then misread it.
+        if let EntityRepair::ReplaceState(state) = &repair
+            && !table.kinds.get(to.kind()).is_none_or(compat::allows_extended)
+        {
+            compat::check_state_version(to, state)?;
+        }
+
         let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(&repair) };
         let request = EntityRequest { to: to.clone(), message, once: None, timeout: TIMEOUT };
         match EntityClient::new(self).call_with_retries(None, request).await {

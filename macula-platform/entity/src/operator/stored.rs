@@ -14,6 +14,7 @@ use crate::rows;
 use crate::rows::record::failures::{CRASHES_MAX, EntityWork, WorkFailure};
 use crate::rows::record::{EntityRecord, MessageRow};
 use crate::runtime::EntityRuntime;
+use crate::state_version::VersionedState;
 use crate::store::EntityStore;
 
 /// Maximum number of kinds that a search of the store returns.
@@ -23,7 +24,7 @@ const KINDS_MAX: usize = 1_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredEntity {
-    /// The state, in MessagePack.
+    /// The state, in MessagePack. From version 2 on, the value is inside a map such as `{"macula.v2": VALUE}`.
     pub state: Option<Bytes>,
     /// The reminders.
     pub reminders: Vec<StoredReminder>,
@@ -108,6 +109,12 @@ impl StoredFailure {
 }
 
 impl StoredEntity {
+    /// Returns the version in which the state is stored; `None` without a state.
+    #[must_use]
+    pub fn state_version(&self) -> Option<u32> {
+        self.state.as_deref().map(|state| VersionedState::parse(state).version)
+    }
+
     pub(super) async fn read(
         store: &dyn EntityStore,
         address: &EntityAddress,
@@ -156,7 +163,7 @@ impl StoredEntity {
 
 /// Reads the ids and states of a kind that have a prefix, or only those in the shards of this node.
 ///
-/// A record that cannot be decoded has a state of zero bytes.
+/// Each state has the form of [`StoredEntity::state`]. A record that cannot be decoded has a state of zero bytes.
 ///
 /// # Errors
 ///

@@ -44,6 +44,7 @@ mod inbox;
 #[cfg(any(test, feature = "harness"))]
 pub(crate) mod invariants;
 mod kinds;
+mod large_states;
 pub(super) mod lifecycle;
 mod messages;
 mod occupancy;
@@ -80,6 +81,7 @@ use clock::{ClockStep, HostClock};
 use commit_queue::CommitQueue;
 use followers::FollowerNodes;
 use kinds::HostedKinds;
+use large_states::LargeStates;
 use occupancy::{EntityOccupancy, NumberSequence};
 use problems::EntityProblems;
 use quota::TenantQuotas;
@@ -127,6 +129,7 @@ pub(crate) struct ShardHost {
     commits: CommitQueue,
     wakes: WakeQueue,
     problems: EntityProblems,
+    large_states: LargeStates,
     suspects: CrashSuspects,
     followers: FollowerNodes,
     quotas: TenantQuotas,
@@ -159,6 +162,7 @@ impl ShardHost {
             calls: FairShares::new(config.calls_max),
             commits: CommitQueue::default(),
             wakes: WakeQueue::new(config.entities_max),
+            large_states: LargeStates::default(),
             problems: EntityProblems::new(config.entities_max),
             suspects: CrashSuspects::default(),
             followers: FollowerNodes::new(followers::FOLLOWED_MAX),
@@ -263,6 +267,7 @@ impl ShardHost {
             self.timers.clear(Timer::Close(shard.clone()));
             self.timers.clear(Timer::Scan(shard.clone()));
             self.problems.forget_shard(shard);
+            self.large_states.forget_shard(shard);
         }
     }
 

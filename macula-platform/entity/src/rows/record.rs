@@ -17,6 +17,7 @@ use crate::error::Error;
 use crate::label_value::{EntityLabels, LabelSummaries};
 use crate::limits::{SESSION_TTL, millis};
 use crate::rows;
+use crate::state_version::VersionedState;
 use crate::wire::EntityMessage;
 use failures::{EntityWork, WorkFailures};
 use inventory::RowInventory;
@@ -140,6 +141,7 @@ impl EntityRecord {
     /// Returns true if a host up to release 0.3.0 would damage the entity.
     pub(crate) fn is_extended(&self) -> bool {
         !self.rows.is_empty()
+||        self.state.as_deref().is_some_and(VersionedState::is_tagged)
     }
 
     /// Returns the times of the entity's rows in the index of due times.

@@ -13,7 +13,7 @@ macro_rules! states {
         struct $name;
     )*};
 }
-states!(A B C D E F J Order OrderStatus);
+states!(A B C D E F J K L M N Order OrderStatus);
 
 #[entity] //~ needs a name for the kind
 impl A {}
@@ -34,6 +34,18 @@ impl D {}
 
 #[entity(kind = e)] //~ expected string literal
 impl E {}
+
+#[entity(kind = "k", version = 2)] //~ name the previous type
+impl K {}
+
+#[entity(kind = "l", from = A)] //~ add `version = 2`
+impl L {}
+
+#[entity(kind = "m", version = 2, from = [A, B])] //~ versions begin at 1
+impl M {}
+
+#[entity(kind = "n", version = 2, from = [], store_previous)] //~ needs the previous type
+impl N {}
 
 #[entity(kind = "f")]
 impl Unpin for F {} //~ without a trait

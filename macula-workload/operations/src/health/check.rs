@@ -8,6 +8,7 @@ use macula_core::supervision::{ChildKind, ChildState, ExitReason, Observer, Tree
 use macula_infra::access::Action;
 use macula_infra::mesh::Mesh;
 use macula_platform::consensus::{Consensus, VoterHandles, VoterProblem};
+use macula_platform::entity::limits::RECORD_LEN_MAX;
 use macula_platform::entity::{EntityRuntime, EntityRuntimeInternals as _, HostObstacle};
 use macula_platform::jobs::{Jobs, JobsInternals as _};
 
@@ -113,6 +114,7 @@ impl HealthCheck {
         }
 
         findings.extend(entity_findings(&self.entities));
+        findings.extend(largest_entities(&self.entities));
         findings.extend(self.jobs.problems().into_iter().map(|(queue, error)| {
             NodeFinding::new(FindingKind::QueueUnreachable, format!("queue {queue:?}: {error}"))
         }));
@@ -152,6 +154,19 @@ fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding
     let labels = entities.label_problems().into_iter();
     let labels = labels.map(|reason| NodeFinding::new(FindingKind::LabelsPartial, reason));
     failing.into_iter().chain(store).chain(obstacles).chain(labels)
+}
+
+/// Returns a finding for each kind with entities near their limit, which names the largest one.
+fn largest_entities(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding> {
+    entities.local_kinds().into_iter().filter_map(|kind| {
+        let (largest, len) = kind.nearly_full.iter().max_by_key(|(_, len)| **len)?;
+        let others = match kind.nearly_full.len() - 1 {
+            0 => String::new(),
+            count => format!(" (the log names {count} more of this kind)"),
+        };
+        let reason = format!("{largest} has {len} of at most {RECORD_LEN_MAX} bytes{others}");
+        Some(NodeFinding::new(FindingKind::EntityNearlyFull, reason))
+    })
 }
 
 /// Returns the condition that keeps the node's voter from its work.

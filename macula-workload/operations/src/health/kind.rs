@@ -192,6 +192,8 @@ kinds! {
         QueueUndecodable = "queue_undecodable", "jobs", "deploy the release that has written the record, or replace it with `macula job rebuild QUEUE`";
         /// A queue that the node owns has stored rows that cannot be decoded.
         QueueRowsUndecodable = "queue_rows_undecodable", "jobs", "if a later release has written the rows, deploy it first; `macula job rebuild QUEUE` deletes the rows that stay undecodable";
+        /// An entity of the node is near the limit of its size.
+        EntityNearlyFull = "entity_nearly_full", "entities", "at the limit, requests that add data fail: remove data, or deploy a version that keeps the parts that grow in an `EntityLog` or an `EntityMap`";
     }
 }
 

@@ -1,6 +1,7 @@
 //! Inputs and outputs of the host.
 
 use std::ops::Range;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -145,4 +146,6 @@ pub(crate) struct KindReport {
     pub(crate) active: usize,
     pub(crate) shards: usize,
     pub(crate) problems: Vec<(EntityAddress, String)>,
+    /// Entities near the limit of their size, each with its length.
+    pub(crate) nearly_full: BTreeMap<EntityAddress, usize>,
 }

@@ -100,6 +100,13 @@ impl ShardHost {
         let is_volatile = self.kinds.options(address.kind()).is_volatile;
         let wall_ms = self.wall_ms(now);
         let result = result.and_then(|outcome| {
+            if let Some(state) = &outcome.state
+                && !is_volatile
+                && !self.mixed_kinds.allows_extended(address.kind())
+                && !activation.record().is_extended()
+            {
+                compat::check_state_version(address, state)?;
+            }
             TurnChanges::new(address, activation, &turn.source, outcome, is_volatile, wall_ms)
         });
         let result = result.map_err(Error::shortened);
@@ -562,6 +569,7 @@ impl ShardHost {
             active: self.kinds.active(kind),
             shards: self.shards.ids().filter(|shard| shard.kind == *kind).count(),
             problems: self.problems.of_kind(kind),
+            nearly_full: self.large_states.of_kind(kind),
         }));
     }
 

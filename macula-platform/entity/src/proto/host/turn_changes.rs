@@ -132,7 +132,8 @@ impl TurnChanges {
         let len = self.data_len;
         if self.has_rows && len > RECORD_LEN_MAX {
             return Err(Error::Full(format!(
-                "the state and reminders of {address} would have {len} bytes, and at most {RECORD_LEN_MAX} are allowed"
+                "the state and reminders of {address} would have {len} bytes, and at most {RECORD_LEN_MAX} are allowed: \
+                 remove data, or keep the parts that grow in an `EntityLog` or an `EntityMap`"
             )));
         }
 

@@ -110,6 +110,7 @@ impl ShardHost {
                 && self.start_turn(now, &id, activation)
             {}
             self.cancel_call_starts(address, activation);
+            self.large_states.observe(address, activation.record().data_len());
         }
         if self.shards.open_epoch(address.shard()).is_some() {
             self.read(now, &id, activation);

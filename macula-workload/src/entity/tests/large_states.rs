@@ -1,0 +1,117 @@
+//! Large states: the cost of a read, and the warning before the limit.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed};
+
+use macula_core::wire;
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::entity::mutability::has_interior_mutability;
+use crate::entity::{EntityAddress, EntityRepair};
+use crate::health::FindingKind;
+use crate::tests::{assert_contains, until};
+use crate::{Node, entity};
+
+/// Line that counts how often it was serialized since it was decoded.
+#[derive(Default, Deserialize)]
+#[serde(transparent)]
+struct Line {
+    text: String,
+    #[serde(skip)]
+    encodings: AtomicUsize,
+}
+
+impl Serialize for Line {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        self.encodings.fetch_add(1, Relaxed);
+        to.serialize_str(&self.text)
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Diary {
+    lines: Vec<Line>,
+    /// Number of reads since the state was decoded.
+    #[serde(skip)]
+    reads: AtomicUsize,
+}
+
+#[entity(kind = "diary", crate = crate)]
+impl Diary {
+    async fn resize(&mut self, lines: usize) {
+        self.lines.resize_with(lines, || Line { text: "x".repeat(100_000), ..Line::default() });
+    }
+
+    /// Returns the numbers of earlier reads, and of the encodings of the last line.
+    async fn counts(&self, fails: bool) -> crate::Result<[usize; 2]> {
+        let reads = self.reads.fetch_add(1, Relaxed);
+        if fails {
+            return Err(crate::Error::other("as requested"));
+        }
+        Ok([reads, self.lines.last().map_or(0, |line| line.encodings.load(Relaxed))])
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_encodes_no_state_and_keeps_it_after_a_failure() {
+    let node = Node::start().await.unwrap();
+    node.spawn_entities(Diary::entities()).await.unwrap();
+    let diary = node.entity::<Diary>("a");
+    diary.resize(1).await.unwrap();
+
+    // After a replacement, the next request is the first one of its state.
+    let state = wire::encode(&serde_json::json!({ "lines": ["a", "b", "c", "d"] })).unwrap();
+    let address = EntityAddress::new("diary", "a").unwrap();
+    node.entities().repair(&address, EntityRepair::ReplaceState(state)).await.unwrap();
+
+    assert_eq!(diary.counts(false).await, Ok([0, 0]));
+    diary.counts(true).await.unwrap_err();
+    diary.state().await.unwrap();
+    assert_eq!(diary.counts(false).await, Ok([2, 0]));
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Hits {
+    count: AtomicU32,
+}
+
+#[entity(kind = "hits", crate = crate)]
+impl Hits {
+    async fn hit(&self) {
+        self.count.fetch_add(1, Relaxed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_through_a_shared_reference_is_stored() {
+    let node = Node::start().await.unwrap();
+    node.spawn_entities(Hits::entities()).await.unwrap();
+    let hits = node.entity::<Hits>("a");
+    hits.hit().await.unwrap();
+    assert_eq!(hits.state().await.unwrap().count.into_inner(), 1);
+    let address = EntityAddress::new("hits", "a").unwrap();
+    assert_eq!(node.entities().stored(&address).await.unwrap().unwrap().state_version(), Some(1));
+
+    assert!(has_interior_mutability(&vec![Some(Hits::default())]));
+    assert!(has_interior_mutability(&Mutex::new(0_u8)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn state_near_its_limit_is_a_warning_until_it_shrinks() {
+    let node = Node::start().await.unwrap();
+    node.spawn_entities(Diary::entities()).await.unwrap();
+    let diary = node.entity::<Diary>("a");
+    let warning = async || {
+        let health = node.health().await;
+        health.warnings().find(|warning| warning.kind == FindingKind::EntityNearlyFull).cloned()
+    };
+
+    diary.resize(9).await.unwrap();
+    assert_contains(diary.resize(10).await.unwrap_err(), "`EntityLog`");
+    until(async || warning().await.is_some()).await;
+    assert_contains(warning().await.unwrap(), "diary/a has 900");
+    assert!(node.entities().local_kinds().iter().all(|kind| kind.failing.is_empty()));
+
+    diary.resize(1).await.unwrap();
+    until(async || warning().await.is_none()).await;
+}

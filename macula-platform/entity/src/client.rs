@@ -24,6 +24,7 @@ use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::turn::CALLER;
 use crate::wire::{
     CallAttempt, EntityCallId, EntityMessage, IDEMPOTENT_SERIAL, REPAIR_REQUEST, Response,
+    STATE_REQUEST,
 };
 
 /// Shortest delay between two attempts, unless the placement changes.
@@ -40,9 +41,6 @@ const MOVE_GRACE: Duration = Duration::from_millis(50);
 
 /// Part of the time limit that is kept for the way back, so that the owner can say that a call has not run.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(200);
-
-/// Name of the request that reads a state. Each kind handles it.
-pub const STATE_REQUEST: &str = "macula.state";
 
 /// Call to an entity.
 #[derive(Debug, Clone)]

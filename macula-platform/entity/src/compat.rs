@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use macula_core::identity::NodeId;
 
-use crate::address::EntityAddress;
+use crate::address::{EntityAddress, QUEUE_KIND};
 use crate::error::Error;
 use crate::placement::table::{HostEntry, KindTable, PlacementTable};
 use crate::state_version::VersionedState;
@@ -85,6 +85,20 @@ impl MixedKinds {
     /// Returns true if all hosts of a kind read extended records.
     pub(crate) fn allows_extended(&self, kind: &str) -> bool {
         !self.without_extended.contains(kind)
+    }
+
+    /// Checks that all hosts which take part in the final deletion of an entity know their part.
+    pub(crate) fn check_deletion(
+        &self,
+        address: &EntityAddress,
+        has_jobs: bool,
+    ) -> Result<(), Error> {
+        let mut kinds = std::iter::once(address.kind()).chain(has_jobs.then_some(QUEUE_KIND));
+        let Some(kind) = kinds.find(|kind| !self.allows_extended(kind)) else { return Ok(()) };
+        Err(Error::Conflict(format!(
+            "{address} cannot be deleted finally while the kind {kind:?} has a host of release 0.3.0 or earlier. Nothing was \
+             changed: upgrade all its hosts"
+        )))
     }
 }
 
@@ -163,7 +177,7 @@ impl OwnerFeature {
 mod tests {
     use macula_core::wire;
 
-    use super::{Error, OwnerFeature, Response};
+    use super::{EntityAddress, Error, MixedKinds, OwnerFeature, QUEUE_KIND, Response};
 
     #[test]
     fn refusal_of_an_owner_without_users_is_recognized() {
@@ -186,5 +200,17 @@ mod tests {
         };
         assert!(is_missing("ada", "macula.follow"));
         assert!(!is_missing("ada has no handler for macula.follow,", "Items"));
+    }
+
+    #[test]
+    fn deletion_is_refused_beside_an_earlier_host_that_takes_part() {
+        let address = EntityAddress::new("chat", "a").unwrap();
+        let beside = |kind: &str| MixedKinds {
+            without_extended: [kind.into()].into(),
+            ..MixedKinds::default()
+        };
+        assert!(beside("chat").check_deletion(&address, false).is_err());
+        assert!(beside(QUEUE_KIND).check_deletion(&address, true).is_err());
+        assert_eq!(beside(QUEUE_KIND).check_deletion(&address, false), Ok(()));
     }
 }

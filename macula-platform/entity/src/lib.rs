@@ -67,7 +67,7 @@ mod wire;
 
 pub use actor::{HOST_ID, check_hostable, host_kind, host_worker};
 pub use address::{EntityAddress, EntityAddressInternals};
-pub use client::{CallOrigin, EntityClient, EntityRequest, STATE_REQUEST, SessionCall};
+pub use client::{CallOrigin, EntityClient, EntityRequest, SessionCall};
 pub use collection::{
     EntityLog, EntityLogRange, EntityMap, EntityMapKey, EntityMapRange, store_collections,
 };
@@ -97,15 +97,17 @@ pub use turn::{
 // Names of release 0.3.0.
 #[doc(hidden)]
 pub use turn::{EntityTurn as EntityJob, TurnActions as JobActions, TurnOutcome as JobOutcome};
-pub use wire::EntityMessage;
 #[doc(hidden)]
 pub use wire::REPLY_LIMITS;
 pub use wire::repair::EntityRepair;
+pub use wire::{EntityMessage, STATE_REQUEST};
 #[doc(hidden)]
 pub use {
     address::{QUEUE_KIND, check_identifier, check_name},
     client::follow::EncodedFollower,
     rows::own::{OwnRows, RowActions},
     state_version::VersionedState,
+    turn::InboxOrigin,
+    wire::erasure::{DETACHED_JOB_REQUEST, ERASE_JOBS_REQUEST, ERASURE_RECEIPT, ErasureReceipt},
     wire::{FOLLOW_REQUEST, RELABEL_REQUEST},
 };

@@ -7,4 +7,5 @@ mod export;
 pub(crate) mod inspect;
 mod repair;
 pub(crate) mod stored;
+mod unhosted_erasure;
 pub(crate) mod unknown_kinds;

@@ -19,6 +19,7 @@ use crate::label_value::{EntityLabels, LabelValue, StateLabels};
 use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, millis};
 use crate::rows::own::{OwnRows, RowActions};
 use crate::rows::record::ReminderEntry;
+use crate::rows::{parse_sender, parse_stamp};
 use crate::wire::EntityMessage;
 
 /// Handlers of a kind.
@@ -131,6 +132,9 @@ pub struct EntityTurn {
     pub rows: Option<Arc<OwnRows>>,
     /// Number of further collections that can get rows. Others keep their entries in the state.
     pub(crate) free_collections: usize,
+    /// The origin of a message to a queue.
+    #[doc(hidden)]
+    pub origin: Option<Box<InboxOrigin>>,
     pub(crate) number: u64,
     pub(crate) chain: Vec<EntityAddress>,
     pub(crate) deadline: Option<Instant>,
@@ -141,6 +145,21 @@ impl EntityTurn {
     #[must_use]
     pub const fn is_call(&self) -> bool {
         self.deadline.is_some()
+    }
+}
+
+/// Identity of a message between entities.
+#[derive(Debug, Clone)]
+pub struct InboxOrigin {
+    /// The entity that has sent the message.
+    pub sender: EntityAddress,
+    /// Number that grows with each message of the sender.
+    pub stamp: u64,
+}
+
+impl InboxOrigin {
+    pub(crate) fn of_key(key: &str) -> Option<Self> {
+        Some(Self { sender: parse_sender(key)?, stamp: parse_stamp(key)? })
     }
 }
 
@@ -202,6 +221,8 @@ pub struct TurnActions {
     /// Reminders to set, or to remove.
     pub(crate) reminders: Vec<(String, Option<ReminderEntry>)>,
     pub(crate) expiry: Option<Option<u64>>,
+    /// True if the request deletes its entity finally.
+    pub(crate) deletes: bool,
     pub(crate) messages: Vec<(EntityAddress, EntityMessage)>,
     pub(crate) publications: Vec<(String, Bytes)>,
     /// Labels after the request, if they were derived again.
@@ -274,6 +295,11 @@ impl TurnActions {
     /// Sets or removes the time at which the entity is deleted.
     pub fn expire(&mut self, at: Option<Duration>) {
         self.expiry = Some(at.map(millis));
+    }
+
+    /// Deletes the entity finally. Of the other changes of the request, only what it sends to others takes effect.
+    pub const fn delete(&mut self) {
+        self.deletes = true;
     }
 
     /// Sends a message to an entity.

@@ -1,5 +1,6 @@
 //! Messages between callers and the owners of entities.
 
+pub(crate) mod erasure;
 pub(crate) mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,9 @@ pub(crate) const NOTICE_LEN_MAX: usize = 64 << 10;
 
 /// Limits of a response, and of the reply in it.
 pub const REPLY_LIMITS: Limits = Limits::for_body(64 << 20);
+
+/// Name of the request that reads a state. Each kind handles it.
+pub const STATE_REQUEST: &str = "macula.state";
 
 /// Name of the request of an operator, which no type has.
 pub(crate) const REPAIR_REQUEST: &str = "macula.repair";

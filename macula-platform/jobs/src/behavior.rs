@@ -55,12 +55,16 @@ impl QueueInstance {
     async fn run(&mut self, mut turn: EntityTurn) -> Result<TurnOutcome, Error> {
         let queue = turn.address.id().to_owned();
         let request = decode::<Request>("", &turn.message.body);
-        let (Ok(request), Some(mut rows)) = (request, turn.rows.take().map(Arc::unwrap_or_clone))
+        let (Ok(mut request), Some(mut rows)) =
+            (request, turn.rows.take().map(Arc::unwrap_or_clone))
         else {
             return Err(Error::Unsupported(format!(
                 "the owner of the queue {queue:?} does not know this request"
             )));
         };
+        if let Some(origin) = &turn.origin {
+            request.set_origin(&turn.message.name, origin);
+        }
 
         self.send(Event::Request(QueueRequest {
             queue,

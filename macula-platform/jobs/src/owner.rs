@@ -29,6 +29,7 @@
 mod admission;
 mod claims;
 mod declaration;
+mod erasure;
 mod lifecycle;
 mod moves;
 mod operation;
@@ -283,7 +284,8 @@ impl QueueOwner {
         }
 
         let creates_queue = matches!(request.request, Request::Enqueue(_) | Request::Declare(_));
-        if !creates_queue {
+        // A deleted entity also needs the receipt of a queue that was removed. That request leaves no record.
+        if !creates_queue && !matches!(request.request, Request::Erase(_)) {
             let name = request.queue;
             let reason = format!("the cluster has no queue {name:?}: see `macula job list`");
             return Err(Error::Invalid(reason));

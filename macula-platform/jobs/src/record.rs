@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use macula_core::supervision::Backoff;
-use macula_platform_entity::Error;
+use macula_platform_entity::{EntityAddress, Error};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::encoded_as_tuple;
 use crate::limits::RUNNING_MAX;
-use crate::rows::{UnknownFields, decode};
+use crate::rows::{JobEntry, UnknownFields, decode};
 use crate::status::{JobState, QueueStatus, ScheduleStatus};
 
 /// Number of parts of a rate's period whose starts are counted together.
@@ -134,6 +134,50 @@ pub(crate) enum CountedState {
     Unknown(String),
 }
 
+/// Deleted entities whose jobs the queue still has to remove.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct JobErasures {
+    pub(crate) senders: BTreeMap<EntityAddress, SenderErasure>,
+    /// Key at which the pass over the jobs goes on; `None` between two passes.
+    pub(crate) cursor: Option<String>,
+    /// True if the pass waits for the end of a cancelled attempt.
+    pub(crate) awaits_worker: bool,
+}
+
+impl JobErasures {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.senders.is_empty()
+    }
+
+    /// Returns the last deletion of a job's entity.
+    pub(crate) fn of_entity(&self, job: &JobEntry) -> Option<SenderErasure> {
+        self.senders.get(job.entity()?).copied()
+    }
+
+    /// Returns the deletion that has erased a job.
+    pub(crate) fn of(&self, job: &JobEntry) -> Option<SenderErasure> {
+        self.of_entity(job).filter(|erasure| job.id <= erasure.last_id)
+    }
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct SenderErasure {
+    /// Number of the queue's last job before the deletion.
+    pub(crate) last_id: u64,
+    /// Stamp of the entity's request.
+    pub(crate) stamp: u64,
+    pub(crate) phase: ErasurePhase,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ErasurePhase {
+    /// The deletion has come after the beginning of the last pass.
+    Queued,
+    InPass,
+}
+
 /// Record of a queue. Times are milliseconds since the Unix epoch.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -174,6 +218,8 @@ pub(crate) struct QueueRecord {
     /// First rows that an owner could not decode. They stay in the store, and in the counts, until a rebuild.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) undecodable_rows: BTreeSet<String>,
+    #[serde(skip_serializing_if = "JobErasures::is_empty")]
+    pub(crate) erasures: JobErasures,
     #[serde(skip)]
     pub(crate) unknown: UnknownFields,
 }

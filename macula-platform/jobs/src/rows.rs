@@ -63,6 +63,9 @@ pub(crate) struct JobEntry {
     pub(crate) unique: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) report: Option<Box<ReportTarget>>,
+    /// Entity that has enqueued the job, unless `report` names it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) sender: Option<Box<EntityAddress>>,
     pub(crate) failures: JobFailures,
     /// True while the record has a claim to the job.
     #[serde(skip)]
@@ -198,8 +201,14 @@ impl JobEntry {
         self.len()
             + self.unique.as_ref().map_or(0, String::len)
             + report.map_or(0, |len| JOB_OVERHEAD + len)
+            + self.sender.as_ref().map_or(0, |sender| JOB_OVERHEAD + sender.id().len())
             + self.failures.last_error.len()
             + self.unknown.len()
+    }
+
+    /// Returns the entity whose deletion removes the job.
+    pub(crate) fn entity(&self) -> Option<&EntityAddress> {
+        self.report.as_ref().map(|target| &target.entity).or(self.sender.as_deref())
     }
 
     pub(crate) const fn attempts(&self) -> u32 {

@@ -4,6 +4,7 @@ mod audit;
 mod cluster;
 mod damage;
 mod defects;
+mod deletion;
 mod deploys;
 mod format;
 mod history;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::wire::{Limits, validate};
 use macula_platform_entity::{
-    EntityAddress, EntityClient, EntityMessage, EntityRequest, EntityRuntime, Error, check_name,
+    DETACHED_JOB_REQUEST, ERASE_JOBS_REQUEST, EntityAddress, EntityClient, EntityMessage,
+    EntityRequest, EntityRuntime, Error, InboxOrigin, check_name,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -43,6 +44,9 @@ pub(crate) enum Request {
     Remove,
     /// The reply is a [`RebuildReply`]. An owner of release 0.3.0 refuses this as unsupported.
     Rebuild,
+    /// Removes the jobs of a deleted entity. The name of a message stands for this request, so no caller can send it.
+    #[serde(skip)]
+    Erase(InboxOrigin),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -293,6 +297,24 @@ impl QueueDeclaration {
 impl Request {
     pub(crate) fn message(&self) -> EntityMessage {
         EntityMessage { name: "macula.queue".to_owned(), body: encode(self) }
+    }
+
+    /// Completes the request in the message of an entity by the name and the origin of that message.
+    pub(crate) fn set_origin(&mut self, name: &str, origin: &InboxOrigin) {
+        if name == ERASE_JOBS_REQUEST {
+            *self = Self::Erase(origin.clone());
+        }
+
+        let Self::Enqueue(jobs) = self else { return };
+        for NewJob { job, .. } in jobs {
+            if name == DETACHED_JOB_REQUEST {
+                job.report = None;
+                // The job must not count as the duplicate of one that the deletion removes.
+                job.unique = None;
+            } else if job.report.is_none() {
+                job.sender = Some(Box::new(origin.sender.clone()));
+            }
+        }
     }
 
     /// Returns the flag with which a worker repeats a request that a quota has refused.

@@ -224,11 +224,24 @@ impl<E: Entity> EntityContext<E> {
     }
 
     /// Deletes the state and the reminders of this entity after a delay, in place of an earlier expiry.
-    #[doc(alias("ttl", "delete"))]
+    ///
+    /// A waiting message or the report of a job can store the entity again. [`delete`](Self::delete) prevents that.
+    #[doc(alias = "ttl")]
     pub fn expire(&self, delay: Duration) {
         // At once means in this commit, whichever way the clock is rounded.
         let at = if delay.is_zero() { Duration::ZERO } else { from_now(delay) };
         self.actions.lock().expire(Some(at));
+    }
+
+    /// Deletes this entity finally, with the commit of this request. A later call finds a new entity.
+    ///
+    /// The state, collections, reminders, labels, stored replies and waiting messages go, and so do the jobs of earlier
+    /// requests. Calls that wait behind this request fail. The messages and jobs of this request still go out, without reports.
+    ///
+    /// The request fails with [`Error::Conflict`] while the kind or its queues have a host of release 0.3.0.
+    #[doc(alias("erase", "destroy"))]
+    pub fn delete(&self) {
+        self.actions.lock().delete();
     }
 
     /// Removes the expiry of this entity.

@@ -15,8 +15,8 @@ use macula_platform::entity::{
 
 use super::context::{EntityContext, ProvidedValues};
 use super::cron::unwrap_tick;
-use super::labels::KindLabels;
 use super::decoded::{DecodedState, decode_state, unencodable};
+use super::labels::KindLabels;
 use super::request::{self, Entity, Request, STATE_REQUEST};
 
 /// Function that decodes a request, handles it, and encodes the reply.

@@ -20,7 +20,7 @@ pub(super) async fn delete_damaged_rows(
     address: &EntityAddress,
     repair: &EntityRepair,
 ) -> Result<bool, Error> {
-    let is_deletion = *repair == EntityRepair::Delete;
+    let is_deletion = matches!(repair, EntityRepair::Delete | EntityRepair::Erase);
     if !repair.overwrites_state() || (address.is_queue() && !is_deletion) {
         return Ok(false);
     }

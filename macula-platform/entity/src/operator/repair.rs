@@ -10,6 +10,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
 use super::damaged_rows::delete_damaged_rows;
+use super::unhosted_erasure::erase_rows;
 use super::unknown_kinds::check_known;
 use crate::address::EntityAddress;
 use crate::client::{EntityClient, EntityRequest};
@@ -86,6 +87,10 @@ impl EntityRuntime {
             // A host that comes after this check takes a later epoch.
             let later = self.read_table().await?;
             if later.marker == table.marker && is_unhosted(&later, to) {
+                if repair == EntityRepair::Erase {
+                    let mixed_kinds = compat::MixedKinds::in_table(&later);
+                    return erase_rows(&*store, epoch, to, &mixed_kinds).await;
+                }
                 // Only a host can derive the labels of a new state.
                 if repair.overwrites_state() && later.labels.contains_key(to.kind()) {
                     Box::pin(withdraw(&self.0.parts.kv, to.kind(), &|_| true)).await?;
@@ -177,6 +182,7 @@ async fn repair_rows(
             record.delete();
             row.is_some().into()
         }
+        EntityRepair::Erase => unreachable!("a final deletion has commits of its own"),
     };
 
     record.prune(now_ms);

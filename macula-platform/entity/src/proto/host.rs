@@ -18,7 +18,7 @@
 //!    turn has seen, and leaves when those are committed. Nothing waits with empty changes, which are never committed.
 //!    Only the empty reply to a parked call and the notice to a follower leave earlier, because neither shows a state.
 //! 6. **Single response.** Each admitted call holds one unit of `calls` until its response. Meanwhile the call is in one place
-//!    of its entity: queued, running, parked, or waiting for a commit.
+//!    of its entity: queued, running, parked, or waiting for a commit or for the end of a deletion.
 //! 7. **Bounded memory.** At most `entities_max` entities are in memory. Only an idle one is evicted for another, and in an
 //!    open shard an idle entity has no queued call, no turn and no uncommitted change.
 //! 8. **Rows match the record.** No handler starts while the record has a journal. So a handler finds each entry to which its
@@ -39,6 +39,7 @@ mod activation;
 mod activations;
 pub(super) mod clock;
 pub(super) mod commit_queue;
+mod deletion;
 mod followers;
 mod inbox;
 #[cfg(any(test, feature = "harness"))]

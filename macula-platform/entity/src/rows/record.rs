@@ -1,11 +1,12 @@
 //! Stored form of an entity: its state, its reminders, its failures, and the replies that it may have to repeat.
 
+pub(crate) mod deletion;
 pub(crate) mod failures;
 pub(crate) mod inventory;
 mod labels;
 pub(crate) mod replies;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use macula_core::wire::{self, BodyError};
@@ -19,6 +20,7 @@ use crate::limits::{SESSION_TTL, millis};
 use crate::rows;
 use crate::state_version::VersionedState;
 use crate::wire::EntityMessage;
+use deletion::PendingDeletion;
 use failures::{EntityWork, WorkFailures};
 use inventory::RowInventory;
 use replies::{CallerSession, KeyedReply, ReplyOverflow};
@@ -57,6 +59,14 @@ pub(crate) struct EntityRecord {
     once: BTreeMap<String, KeyedReply>,
     /// Stamp of the last message that the entity has sent.
     stamp: u64,
+    /// Queues to which the entity has sent jobs since its last deletion.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    queues: BTreeSet<String>,
+    /// Time of the last final deletion.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deleted_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deletion: Option<Box<PendingDeletion>>,
     #[serde(skip_serializing_if = "WorkFailures::is_empty")]
     pub(crate) failures: WorkFailures,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -141,7 +151,8 @@ impl EntityRecord {
     /// Returns true if a host up to release 0.3.0 would damage the entity.
     pub(crate) fn is_extended(&self) -> bool {
         !self.rows.is_empty()
-||        self.state.as_deref().is_some_and(VersionedState::is_tagged)
+            || self.state.as_deref().is_some_and(VersionedState::is_tagged)
+            || self.is_being_deleted()
     }
 
     /// Returns the times of the entity's rows in the index of due times.
@@ -211,11 +222,13 @@ impl EntityRecord {
         });
     }
 
-    /// Removes all replies and the stamp.
+    /// Removes all replies, the stamp, and the notes on queues and on an earlier deletion.
     pub(crate) fn clear_history(&mut self) {
         self.sessions.clear();
         self.once.clear();
         self.stamp = 0;
+        self.queues.clear();
+        self.deleted_ms = None;
     }
 
     /// Returns the time at which a record without state and reminders is no longer needed.
@@ -228,9 +241,10 @@ impl EntityRecord {
         self.replies_until_ms().max(stamp)
     }
 
-    /// Returns the times of the reminders and of the expiry.
+    /// Returns the times of the reminders, of the expiry, and of the next phase of a deletion.
     pub(crate) fn deadlines_ms(&self) -> impl Iterator<Item = u64> {
-        self.reminders.values().map(|reminder| reminder.due_ms).chain(self.expires_ms)
+        let reminders = self.reminders.values().map(|reminder| reminder.due_ms);
+        reminders.chain(self.expires_ms).chain(self.deletion_due_ms())
     }
 
     /// Returns the times at which the entity has to be in memory.

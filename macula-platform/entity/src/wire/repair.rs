@@ -26,6 +26,8 @@ pub enum EntityRepair {
     ReplaceState(Bytes),
     /// Deletes the state, the reminders, the expiry, and stored replies that cannot be decoded. Waiting messages stay.
     Delete,
+    /// Deletes the entity finally: also its stored replies, its waiting messages, and the jobs that it has enqueued.
+    Erase,
 }
 
 impl EntityRepair {
@@ -35,6 +37,6 @@ impl EntityRepair {
 
     /// Returns true if the repair also applies to a record that cannot be decoded.
     pub(crate) const fn overwrites_state(&self) -> bool {
-        matches!(self, Self::ReplaceState(_) | Self::Delete)
+        matches!(self, Self::ReplaceState(_) | Self::Delete | Self::Erase)
     }
 }

@@ -177,7 +177,12 @@ fn admission(txn: &mut QueueTxn, new: &NewJob) -> Result<JobAdmission, MissingRo
     }
 
     let Some(key) = &new.job.unique else { return Ok(JobAdmission::New) };
-    Ok(match txn.get(&rows::unique(key), decode)? {
+    let erasure = txn.record.erasures.of_entity(&new.job);
+    Ok(match txn.get(&rows::unique(key), decode::<u64>)? {
+        // The earlier job is from before the deletion of this entity, and may never run.
+        QueueRow::Found(earlier) if erasure.is_some_and(|it| earlier <= it.last_id) => {
+            JobAdmission::New
+        }
         QueueRow::Found(earlier) => JobAdmission::Duplicate(earlier),
         QueueRow::Undecodable => JobAdmission::Refused(EnqueueRefusal::UndecodableKey),
         QueueRow::Absent => JobAdmission::New,

@@ -8,13 +8,14 @@ use macula_core::random::SeededRng;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::Error;
 
-use super::lifecycle::{dead_letter, finish};
+use super::lifecycle::{dead_letter, discard, finish};
 use super::moves::prefetch_turns;
 use super::txn::{JobMove, QueueTxn};
 use super::view::StepStop;
 use crate::limits::{BATCH_LEN, LOSSES_MAX, REQUEST_ROWS, SUSPECT_LOSSES, ceil_ms};
 use crate::record::{JobClaim, WorkerEntry};
 use crate::rows::{self, JobEntry};
+use crate::status::JobState;
 use crate::wire::{AttemptEnd, JobPull, PullReply, check_body, check_lease};
 
 pub(super) const LOST: &str =
@@ -148,7 +149,15 @@ impl PullOperation {
                 }
             }
         }
-        PullReply { closed: self.closed.iter().copied().collect(), jobs }
+        jobs.retain(|(_, job)| txn.record.erasures.of(job).is_none());
+
+        // The worker cancels an attempt whose claim the reply closes. The owner keeps that claim while the worker names it.
+        let erased = self
+            .pull
+            .held
+            .iter()
+            .filter(|claim| is_erased(txn, **claim) && !self.closed.contains(*claim));
+        PullReply { closed: self.closed.iter().chain(erased).copied().collect(), jobs }
     }
 }
 
@@ -165,8 +174,29 @@ fn worker_of<'a>(txn: &'a mut QueueTxn, pull: &JobPull) -> &'a mut WorkerEntry {
     txn.record.workers.entry(pull.worker).or_default()
 }
 
+/// Returns true if the entity of a ready job was deleted.
+fn is_erased(txn: &mut QueueTxn, claim: JobClaim) -> bool {
+    let erasures = &txn.record.erasures;
+    !erasures.is_empty()
+        && txn.window.get(claim.row, claim.job).is_some_and(|job| erasures.of(job).is_some())
+}
+
+fn discard_ready(txn: &mut QueueTxn, claim: JobClaim) {
+    if let Some(job) = txn.take_ready(claim.row, claim.job) {
+        discard(txn, JobState::Ready, job);
+    }
+}
+
 /// Offers a job to the worker. Returns the bytes that this adds to the reply; `None` if the pull gets no further job.
 fn offer(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<usize> {
+    if is_erased(txn, claim) {
+        if !txn.has_capacity() {
+            return None;
+        }
+        discard_ready(txn, claim);
+        return Some(0);
+    }
+
     // Most claims change only the record, and so fit into a commit that takes no further row.
     let has_capacity = txn.has_capacity();
     let job = txn.window.get(claim.row, claim.job)?;
@@ -199,6 +229,11 @@ fn offer(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<usiz
 
 /// Applies the end of an attempt to its job. The caller has removed the claim from its worker.
 fn settle(txn: &mut QueueTxn, claim: JobClaim, result: &AttemptEnd) -> Result<(), Error> {
+    if is_erased(txn, claim) {
+        discard_ready(txn, claim);
+        return Ok(());
+    }
+
     if matches!(result, AttemptEnd::Lost)
         && let Some(job) = txn.window.get(claim.row, claim.job)
         && job.failures.losses + 1 < SUSPECT_LOSSES

@@ -5,6 +5,7 @@ use macula_platform_entity::{EntityMessage, Error};
 use super::txn::{JobMove, QueueTxn};
 use crate::encoding::encode_report;
 use crate::rows::{self, JobEntry};
+use crate::status::JobState;
 
 /// Stores a job behind all others with its key.
 pub(super) fn admit(txn: &mut QueueTxn, job: JobEntry) {
@@ -47,6 +48,19 @@ pub(super) fn finish(
     Ok(())
 }
 
+/// Ends the job of a deleted entity, which was taken from its row, without a report or a dead letter.
+pub(super) fn discard(txn: &mut QueueTxn, state: JobState, job: JobEntry) {
+    txn.record.bytes = txn.record.bytes.saturating_sub(job.len() as u64);
+    if let Some(key) = job.unique {
+        txn.moves.push_back(JobMove::FreeUnique { key, job: job.id });
+    }
+
+    let has_turn = matches!(state, JobState::Ready | JobState::Delayed);
+    if has_turn {
+        release(txn, job.key);
+    }
+}
+
 /// Ends a job as a dead letter, and reports its last error.
 pub(super) fn dead_letter(txn: &mut QueueTxn, mut job: JobEntry) -> Result<(), Error> {
     job.failures.is_reported = report(txn, &job, None)?;
@@ -62,7 +76,7 @@ pub(super) fn report(
     output: Option<&[u8]>,
 ) -> Result<bool, Error> {
     let Some(target) = &job.report else { return Ok(false) };
-    if (txn.check_access)(&target.entity).is_err() {
+    if (txn.check_access)(&target.entity).is_err() || txn.record.erasures.of(job).is_some() {
         return Ok(false);
     }
 

@@ -26,6 +26,7 @@ pub(super) fn complete(txn: &mut QueueTxn) -> Result<(), MissingRows> {
             }
             JobMove::Delay { job, delay_ms } => set_aside(txn, job, Some(*delay_ms)),
             JobMove::DeadLetter(job) => set_aside(txn, job, None),
+            JobMove::FreeUnique { key, job } => free_unique(txn, key, *job),
         };
         if let Err(missing) = moved {
             txn.moves.push_front(next);
@@ -91,6 +92,14 @@ fn block_until_rebuild(
 fn block(txn: &mut QueueTxn, key: &str, number: u64, job: JobEntry) {
     txn.put_jobs(rows::blocked(key, number), &[job]);
     txn.record.count(JobState::Blocked, 1);
+}
+
+fn free_unique(txn: &mut QueueTxn, key: &str, job: u64) -> Result<(), MissingRows> {
+    let row = rows::unique(key);
+    if matches!(txn.get(&row, rows::decode::<u64>)?, QueueRow::Found(holder) if holder == job) {
+        txn.rows.set(row, None);
+    }
+    Ok(())
 }
 
 fn end_turn(txn: &mut QueueTxn, key: &mut String) -> Result<(), MissingRows> {

@@ -8,6 +8,7 @@ use macula_platform_entity::Error;
 use super::admission::EnqueueOperation;
 use super::claims::PullOperation;
 use super::declaration::DeclarationTimes;
+use super::erasure::ErasureOperation;
 use super::rebuild::RebuildOperation;
 use super::repair::{self, ChangeOperation};
 use super::timer::TimerOperation;
@@ -28,6 +29,7 @@ pub(super) enum QueueOperation {
     },
     Change(ChangeOperation),
     Rebuild(RebuildOperation),
+    Erase(ErasureOperation),
     /// The request has needed no row, and has this reply.
     Done(Bytes),
 }
@@ -48,6 +50,7 @@ impl QueueOperation {
             Request::List(state, after, jobs_max) => Self::List { state, after, jobs_max },
             Request::Change(repair, jobs) => Self::Change(ChangeOperation::new(repair, jobs)),
             Request::Rebuild => Self::Rebuild(RebuildOperation::begin(&mut txn.record)),
+            Request::Erase(origin) => Self::Erase(ErasureOperation::begin(txn, origin)?),
             Request::Declare(declaration) => {
                 let wait_ms = declared.declare(txn, declaration, now)?;
                 Self::Done(encode(&wait_ms))
@@ -81,6 +84,7 @@ impl QueueOperation {
             }
             Self::Change(change) => change.step(txn)?.as_ref().map(encode),
             Self::Rebuild(rebuild) => rebuild.step(txn)?.as_ref().map(encode),
+            Self::Erase(erasure) => erasure.step(txn)?.as_ref().map(encode),
             Self::Done(reply) => Some(std::mem::take(reply)),
         })
     }

@@ -187,6 +187,12 @@ pub(super) fn remove(txn: &mut QueueTxn) -> Result<(), Error> {
             txn.name
         )));
     }
+    if !txn.record.erasures.is_empty() {
+        return Err(Error::Conflict(format!(
+            "the queue {:?} still has to confirm the deletion of entities: try again in a moment",
+            txn.name
+        )));
+    }
 
     txn.actions.expire(Some(Duration::ZERO));
     Ok(())

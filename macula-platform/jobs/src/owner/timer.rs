@@ -6,6 +6,7 @@ use bytes::Bytes;
 use macula_platform_entity::Error;
 
 use super::claims::recover_one;
+use super::erasure::ErasureOperation;
 use super::txn::QueueTxn;
 use super::view::{MissingRows, StepStop};
 use crate::limits::{REQUEST_ROWS, ceil_ms};
@@ -64,6 +65,7 @@ pub(super) enum TimerOperation {
     RecoverClaims,
     ReadyDelayed,
     ExpireKeys,
+    Erase(ErasureOperation),
 }
 
 impl TimerOperation {
@@ -100,8 +102,9 @@ impl TimerOperation {
             Self::ExpireKeys => {
                 let cursor = txn.record.next_expiry.clone();
                 txn.record.next_expiry = take_due(txn, rows::EXPIRY, cursor, expire_key)?;
-                return Ok(Some(()));
+                *self = Self::Erase(ErasureOperation::default());
             }
+            Self::Erase(erasure) => return erasure.step(txn),
         }
         Ok(None)
     }
@@ -160,7 +163,11 @@ pub(super) fn set_reminder(txn: &mut QueueTxn, next_count: Duration) -> Result<(
     let tables =
         record.next_delayed.iter().chain(&record.next_expiry).map(|key| rows::number_of(key));
 
-    let Some(next_ms) = workers.chain(tables).chain(rate).min() else { return Ok(()) };
+    // With the current time, a pass takes turns with the messages of entities.
+    let pass_ms = if record.erasures.awaits_worker { count_ms } else { *now_ms };
+    let pass = (!record.erasures.is_empty()).then_some(pass_ms);
+
+    let Some(next_ms) = workers.chain(tables).chain(rate).chain(pass).min() else { return Ok(()) };
     if record.timer_ms.is_some_and(|set_ms| set_ms <= next_ms) {
         return Ok(());
     }

@@ -56,6 +56,11 @@ pub(super) enum JobMove {
         delay_ms: u64,
     },
     DeadLetter(JobEntry),
+    /// Frees a key of `unique`, unless a later job than this one has taken it.
+    FreeUnique {
+        key: String,
+        job: u64,
+    },
 }
 
 /// Result of reading a row.

@@ -30,6 +30,8 @@ pub(super) enum QueueDefect {
     RoundsDelayDown,
     /// A job with a key sends no report.
     OmitsReport,
+    /// A job without a report does not note its entity.
+    ForgetsSender,
 }
 
 impl QueueDefect {
@@ -95,7 +97,10 @@ impl EntityInstance for WatchedOwner {
             if let Some(defect) = defect {
                 let mut request = decode("a request", &job.message.body)?;
                 defect.change_request(&mut request);
-                job.message = request.message();
+                job.message.body = request.message().body;
+                if defect == QueueDefect::ForgetsSender && matches!(request, Request::Enqueue(_)) {
+                    job.origin = None;
+                }
                 let applies = self.is_new || defect == QueueDefect::ShortensLease;
                 if let Some(state) = job.state.as_mut().filter(|_| applies) {
                     let mut record = decode("the record", state)?;

@@ -10,7 +10,7 @@ use macula_core::network::BoxedFuture;
 use macula_platform_entity::harness::HostProgram;
 use macula_platform_entity::{
     EntityAddress, EntityBehavior, EntityClient, EntityInstance, EntityMessage, EntityRequest,
-    EntityRuntime, EntityTurn, Error, QUEUE_KIND, TurnOutcome,
+    EntityRuntime, EntityTurn, Error, QUEUE_KIND, TurnActions, TurnOutcome,
 };
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -199,6 +199,9 @@ pub(super) struct Submission {
     pub(super) once: Option<String>,
     pub(super) unique: Option<String>,
     pub(super) omits_report: bool,
+    /// True if the request also deletes its entity.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) deletes: bool,
 }
 
 macro_rules! with_options {
@@ -254,12 +257,15 @@ impl EntityInstance for Orders {
     fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
             let order = job.state.map(|state| decode::<Order>("an order", &state)).transpose()?;
-            let (mut order, actions) = (order.unwrap_or_default(), Mutex::default());
+            let (mut order, actions) = (order.unwrap_or_default(), Mutex::<TurnActions>::default());
             if job.message.name == Order::NAME {
                 let Finished::<Task> { id, job, result } = decode("a report", &job.message.body)?;
                 order.reports.push((job.token, id, result.map(|output| output.len())));
             } else {
                 let new: Submission = decode("a submission", &job.message.body)?;
+                if new.deletes {
+                    actions.lock().delete();
+                }
                 let enqueue = enqueue_from_entity(&self.0, &job.address, &actions, &new.task)?;
                 let enqueue = with_options!(enqueue, new);
                 if !new.omits_report {

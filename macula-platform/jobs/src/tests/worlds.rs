@@ -52,7 +52,7 @@ fn draw_submission(rng: &mut SeededRng, token: u64) -> Submission {
     let delay_ms = if rng.gen_bool(0.2) { rng.gen_range(3_000) } else { 0 };
     let mut name = |share, count| rng.gen_bool(share).then(|| rng.gen_range(count).to_string());
     let (key, once, unique) = (name(0.5, 4), name(0.2, 10), name(0.2, 2));
-    Submission { task, delay_ms, key, once, unique, omits_report: false }
+    Submission { task, delay_ms, key, once, unique, omits_report: false, deletes: false }
 }
 
 async fn offer(jobs: Jobs, probe: Probe, history: SharedHistory, mut rng: SeededRng) {

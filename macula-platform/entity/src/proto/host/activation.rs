@@ -101,6 +101,8 @@ pub(super) struct EntityChanges {
     has_record: bool,
     /// True if a full store should take the commit, for example because a stored entity has expired.
     pub(super) is_deletion: bool,
+    /// True if the commit has a step of a final deletion, which a full store should take together with its messages.
+    pub(super) is_erasure: bool,
     /// True if the commit deletes rows, or prepares that. Unless it also `adds_data`, a full store should take it.
     pub(super) frees_rows: bool,
     /// True if a turn has made the entity grow.
@@ -184,6 +186,8 @@ pub(super) struct Activation {
     pub(super) calls: VecDeque<WaitingCall>,
     /// Calls whose turn has ended, and whose reply waits until a later turn wakes them.
     pub(super) parked: VecDeque<WaitingCall>,
+    /// Committed replies that wait until a deletion has emptied the inbox.
+    pub(super) closed_replies: Vec<HeldReply>,
     pub(super) inbox: EntityInbox,
     pub(super) running: Option<CurrentTurn>,
     /// True if a call is next. Calls and background work alternate.
@@ -223,6 +227,7 @@ impl Activation {
             is_stored: false,
             calls: VecDeque::new(),
             parked: VecDeque::new(),
+            closed_replies: Vec::new(),
             inbox: EntityInbox::default(),
             running: None,
             prefers_calls: false,
@@ -369,6 +374,7 @@ impl Activation {
 
         // A turn after the expiry may have given the entity new data, or sent messages.
         changes.is_deletion &= self.record.obsolete_ms().is_some() && changes.receivers.is_empty();
+        changes.is_deletion |= changes.is_erasure && self.record.data_len() == 0;
         changes.is_deletion |=
             (self.policy.works_in_full_store || changes.frees_rows) && !changes.adds_data;
 

@@ -79,6 +79,7 @@ impl ShardHost {
         let mut woken = 0;
         for activation in self.activations.values() {
             calls += activation.open_calls().count() + activation.parked.len();
+            calls += activation.closed_replies.len();
             calls += activation.uncommitted().map(|changes| changes.replies.len()).sum::<usize>();
             occupants += usize::from(activation.occupancy != OccupancyEntry::Uncounted);
             woken += usize::from(activation.wake.is_some());

@@ -281,6 +281,10 @@ impl ShardHost {
             _ => retry(false),
         };
 
+        for held in std::mem::take(&mut activation.closed_replies) {
+            self.respond(address, held.responder, retry(held.has_written));
+        }
+
         // Sealed changes may reach the store, unless it has refused them. Pending ones were never sent.
         for held in activation.committing.take().into_iter().flat_map(|changes| changes.replies) {
             let response = if refusal.is_some() {

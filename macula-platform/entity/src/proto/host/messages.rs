@@ -1,7 +1,7 @@
 //! Inputs and outputs of the host.
 
-use std::ops::Range;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

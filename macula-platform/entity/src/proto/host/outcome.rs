@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::ShardHost;
 use super::activation::{
     Activation, ActorPhase, CurrentTurn, HandledWork, HeldReply, TurnSource, WaitingCall,
 };
@@ -18,6 +17,7 @@ use super::overflow::{self, NeededSpace};
 use super::quota::QuotaLimit;
 use super::reply_quota::{self, ReplyCharge};
 use super::turn_changes::{TurnChanges, TurnResult, reply_of};
+use super::{ShardHost, deletion};
 use crate::address::EntityAddress;
 use crate::compat;
 use crate::error::{EntityStoreError, Error, shorten};
@@ -99,7 +99,10 @@ impl ShardHost {
 
         let is_volatile = self.kinds.options(address.kind()).is_volatile;
         let wall_ms = self.wall_ms(now);
-        let result = result.and_then(|outcome| {
+        let result = result.and_then(|mut outcome| {
+            if outcome.actions.deletes {
+                deletion::prepare(address, activation.record(), &self.mixed_kinds, &mut outcome)?;
+            }
             if let Some(state) = &outcome.state
                 && !is_volatile
                 && !self.mixed_kinds.allows_extended(address.kind())
@@ -163,6 +166,10 @@ impl ShardHost {
             }
         }
 
+        if (*result).as_ref().is_ok_and(|changes| changes.outcome.actions.deletes) {
+            self.end_earlier_calls(address, activation, &mut source);
+        }
+
         self.end_turn(now, address, activation, EndedTurn { source, result: *result, charge });
     }
 
@@ -204,6 +211,22 @@ impl ShardHost {
         }
         if has_succeeded {
             self.clear_problem(address, activation);
+        }
+    }
+
+    /// Keeps other calls from storing anything of an entity again that the turn deletes.
+    fn end_earlier_calls(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        source: &mut TurnSource,
+    ) {
+        for call in deletion::take_overtaken_calls(activation, source.call()) {
+            self.respond(address, call.responder, Response::Refused(deletion::refusal(address)));
+        }
+        // These replies return to the record with the outcome of the deleting call.
+        if let TurnSource::Call(WaitingCall { stored: Some(replies), .. }) = source {
+            replies.erase_replies();
         }
     }
 
@@ -343,7 +366,8 @@ impl ShardHost {
     ) {
         self.quotas.reserve(address, changes.growth);
         let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsFollowers);
-        if changes.outcome.state.is_some() && !forgets {
+        let deletes = changes.outcome.actions.deletes;
+        if (changes.outcome.state.is_some() || deletes) && !forgets {
             self.followers.notify(address);
         }
 
@@ -352,6 +376,9 @@ impl ShardHost {
                 Some(changes) => changes.publications.push((topic, body)),
                 None => self.outputs.push_back(Output::Publish(topic, body)),
             }
+        }
+        if deletes {
+            deletion::begin(address, activation, wall_ms);
         }
     }
 
@@ -423,7 +450,7 @@ impl ShardHost {
                 for barrier in changes.barriers {
                     host.outputs.push_back(Output::Respond(barrier, Response::Accepted));
                 }
-                for held in changes.replies {
+                for held in deletion::releasable(activation, changes.replies) {
                     host.respond(address, held.responder, Response::Done(held.outcome));
                 }
                 for (topic, body) in changes.publications {

@@ -92,7 +92,9 @@ impl TurnChanges {
             0
         } else {
             let before = stored_len + handled_len(address, activation, source).unwrap_or(0);
-            signed(kept_len + sent_len) - signed(before) + rows_growth
+            let growth = signed(kept_len + sent_len) - signed(before) + rows_growth;
+            // No quota refuses the last messages of an entity. A tenant at its quota gets no new entities, so they are bounded.
+            if actions.deletes && is_deletion { growth.min(0) } else { growth }
         };
 
         let changes = Self {
@@ -181,6 +183,9 @@ impl TurnChanges {
         for (to, message) in actions.messages {
             let (stamp, value) = activation.record_mut().next_message(message, wall_ms);
             activation.pending.rows.push((rows::message(&to, stamp, address), Some(value)));
+            if to.is_queue() && !actions.deletes {
+                activation.record_mut().note_queue(to.id());
+            }
             activation.pending.receivers.push(to);
         }
 

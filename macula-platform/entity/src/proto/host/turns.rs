@@ -14,7 +14,7 @@ use super::activation::{
 };
 use super::messages::{ActivationId, Output, RangePurpose};
 use super::upkeep::{UpkeepPass, UpkeepTask};
-use super::{ShardHost, Timer, overflow, reply_quota};
+use super::{ShardHost, Timer, deletion, overflow, reply_quota};
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
 use crate::rows::own::OwnRows;
@@ -22,7 +22,7 @@ use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{EXPIRED_LEN_MAX, encode, is_ahead};
 use crate::rows::{self, reference};
 use crate::store::RowPage;
-use crate::turn::{CommitBarrier, EntityTurn, TurnOutcome};
+use crate::turn::{CommitBarrier, EntityTurn, InboxOrigin, TurnOutcome};
 use crate::wire::repair::{DROPS_MAX, EntityRepair};
 use crate::wire::{EntityMessage, Response};
 
@@ -340,6 +340,13 @@ impl ShardHost {
         activation.change_reminders(|record| self.clock.restore(record, wall_ms));
         self.remove_expired(&id.address, activation, wall_ms);
 
+        if deletion::step(&id.address, activation, wall_ms) {
+            return true;
+        }
+        if activation.record().is_closed() {
+            return false;
+        }
+
         if activation.calls.front().is_some_and(|call| call.attempt.is_repair()) {
             return self.start_call(now, id, activation);
         }
@@ -467,6 +474,10 @@ impl ShardHost {
         if call.attempt.is_repair() {
             return self.repair(now, address, activation, call);
         }
+        if deletion::is_overtaken_retry(activation, &call.attempt, wall_ms) {
+            self.respond(address, call.responder, Response::Refused(deletion::refusal(address)));
+            return true;
+        }
 
         // The earlier attempt of a retry may have ended its host. So the start is committed first, and a further crash counts.
         let may_have_crashed = call.attempt.is_retry || !activation.record().failures.is_empty();
@@ -522,6 +533,12 @@ impl ShardHost {
                 TurnSource::Call(_) => 1,
                 TurnSource::Background(work) => activation.record().failures.next_attempt(work),
             },
+            origin: match &source {
+                TurnSource::Background(EntityWork::Message(key)) if address.is_queue() => {
+                    InboxOrigin::of_key(key).map(Box::new)
+                }
+                _ => None,
+            },
             barrier: CommitBarrier::default(),
             user: call.and_then(|call| call.attempt.user.clone()),
             rows: self.own_rows(now, address, activation),
@@ -573,7 +590,9 @@ impl ShardHost {
                 return true;
             }
             // Only messages in memory can be removed, so the repair waits for a new read of the inbox.
-            Ok(EntityRepair::DropMessages(_)) if !activation.inbox.refresh(call.attempt.id) => {
+            Ok(EntityRepair::DropMessages(_) | EntityRepair::Erase)
+                if !activation.inbox.refresh(call.attempt.id) =>
+            {
                 activation.calls.push_front(call);
                 return false;
             }
@@ -605,6 +624,12 @@ impl ShardHost {
                 // No handler runs, so the owner derived the labels from the new state before it queued this call.
                 outcome.actions.labels = Some(call.attempt.labels.clone());
                 1_usize
+            }
+            Ok(EntityRepair::Erase) => {
+                outcome.actions.delete();
+                let has_data =
+                    activation.record().has_content() || activation.volatile_state.is_some();
+                (has_data || activation.inbox.first().is_some()).into()
             }
             Ok(EntityRepair::Delete) => {
                 outcome.actions.expire(Some(Duration::ZERO));

@@ -1,0 +1,227 @@
+//! Final deletion of an entity, as its record stores it.
+//!
+//! 1. The deleting commit removes the data, and *closes* the entity. A closed entity runs no turn.
+//! 2. The closed entity drops all its messages, and asks each queue that it has used to remove its jobs. Messages of one sender
+//!    keep their order, so that request is behind all old jobs, and before all new ones.
+//! 3. The entity opens as a new one. Until the first receipt of a queue, the entity drops the reports of that queue. That
+//!    receipt is behind all old reports, and before all new ones.
+//! 4. The deletion ends when each queue has confirmed that the jobs are gone.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::failures::WorkFailures;
+use super::{EntityRecord, encode};
+use crate::address::{EntityAddress, QUEUE_KIND};
+use crate::limits::{RETRY_WINDOW, millis};
+use crate::rows;
+use crate::wire::EntityMessage;
+use crate::wire::erasure::{ERASE_JOBS_REQUEST, ErasureReceipt};
+
+/// Length of a record's list of queues from which the list takes no further one, in bytes.
+const QUEUES_LEN_MAX: usize = 4 << 10;
+
+/// Bytes that a queue counts beside its name.
+const QUEUE_OVERHEAD: usize = 32;
+
+/// Time after which a deletion ends without a receipt. A queue may have lost its record, or lack the right to answer.
+const RECEIPT_TIMEOUT: Duration = Duration::from_hours(24);
+
+/// Due time of a closed entity, which has passed by any clock.
+const CLOSED_DUE_MS: u64 = 1;
+
+/// Work that is left of a deletion.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct PendingDeletion {
+    is_closed: bool,
+    queues: BTreeMap<String, QueueErasure>,
+    /// Time at which the wait for receipts ends.
+    until_ms: u64,
+}
+
+/// Progress of one queue. The number is the stamp of the request, which tells its receipts from those of an earlier deletion.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum QueueErasure {
+    Unsent,
+    Sent(u64),
+    Accepted(u64),
+}
+
+/// Row of a message that asks a queue to remove jobs.
+pub(crate) struct ErasureRow {
+    pub(crate) queue: EntityAddress,
+    pub(crate) key: String,
+    pub(crate) value: Bytes,
+}
+
+impl EntityRecord {
+    /// Returns true until a deletion has emptied the inbox, and all queues have removed the jobs.
+    pub(crate) const fn is_being_deleted(&self) -> bool {
+        self.deletion.is_some()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.deletion.as_ref().is_some_and(|deletion| deletion.is_closed)
+    }
+
+    /// Returns true if the record has more than an earlier deletion has left.
+    pub(crate) fn has_content(&self) -> bool {
+        let has_replies = self.deleted_ms.is_none() && self.reply_count() > 0;
+        self.data_len() > 0 || self.has_used_queues() || has_replies
+    }
+
+    pub(crate) fn has_used_queues(&self) -> bool {
+        !self.queues.is_empty()
+    }
+
+    /// Returns true if earlier deletions wait for so many queues that the row has no space for more.
+    pub(crate) fn awaits_too_many_queues(&self) -> bool {
+        self.deletion.as_ref().is_some_and(|deletion| is_full(deletion.queues.keys()))
+    }
+
+    /// Returns true if the entity has no data, and a caller may still retry a call from before its deletion.
+    pub(crate) fn was_just_deleted(&self, now_ms: u64) -> bool {
+        let is_recent = |at_ms| now_ms.saturating_sub(at_ms) < millis(RETRY_WINDOW);
+        self.deleted_ms.is_some_and(is_recent) && self.data_len() == 0
+    }
+
+    pub(crate) fn deletion_due_ms(&self) -> Option<u64> {
+        let deletion = self.deletion.as_ref()?;
+        Some(if deletion.is_closed { CLOSED_DUE_MS } else { deletion.until_ms })
+    }
+
+    /// Notes that the entity has sent a job to a queue.
+    pub(crate) fn note_queue(&mut self, queue: &str) {
+        if !self.queues.contains(queue) && !is_full(self.queues.iter()) {
+            self.queues.insert(queue.to_owned());
+        }
+    }
+
+    /// Removes all data but the labels, whose rows the caller deletes, and closes the entity.
+    pub(crate) fn begin_deletion(&mut self, now_ms: u64) {
+        self.delete();
+        self.erase_replies();
+        self.failures = WorkFailures::default();
+
+        // The stamp gives the record a time at which it is obsolete.
+        self.stamp = self.stamp.max(now_ms.saturating_mul(1_000));
+        self.deleted_ms = Some(now_ms);
+
+        let deletion = self.deletion.get_or_insert_default();
+        deletion.is_closed = true;
+        for queue in std::mem::take(&mut self.queues) {
+            deletion.queues.insert(queue, QueueErasure::Unsent);
+        }
+    }
+
+    /// Returns the request to the next queue that has got none. The row belongs into one commit with the record.
+    pub(crate) fn next_erasure(&mut self, from: &EntityAddress, now_ms: u64) -> Option<ErasureRow> {
+        let queues = self.deletion.as_ref()?.queues.iter();
+        let queue = queues
+            .filter(|(_, progress)| **progress == QueueErasure::Unsent)
+            .find_map(|(name, _)| EntityAddress::new(QUEUE_KIND, name).ok())?;
+
+        // A queue of release 0.3.0 reads only the body, and repeats a message that it does not know for ever. So the body is a
+        // request without an effect.
+        let message = EntityMessage { name: ERASE_JOBS_REQUEST.to_owned(), body: encode(&"wait") };
+        let (stamp, value) = self.next_message(message, now_ms);
+
+        let deletion = self.deletion.as_mut()?;
+        deletion.queues.insert(queue.id().to_owned(), QueueErasure::Sent(stamp));
+        deletion.until_ms = now_ms.saturating_add(millis(RECEIPT_TIMEOUT));
+        Some(ErasureRow { key: rows::message(&queue, stamp, from), queue, value })
+    }
+
+    /// Opens the entity, after its inbox was emptied and all queues were asked.
+    pub(crate) fn reopen(&mut self) {
+        if let Some(deletion) = &mut self.deletion {
+            deletion.is_closed = false;
+        }
+        self.deletion.take_if(|deletion| deletion.queues.is_empty());
+    }
+
+    /// Ends the deletion without the receipts that are missing.
+    pub(crate) fn abandon_receipts(&mut self) {
+        self.deletion = None;
+    }
+
+    /// Applies the receipt in the message with a key. Returns true if the record has changed.
+    pub(crate) fn apply_receipt(&mut self, key: &str, receipt: ErasureReceipt) -> bool {
+        let Some(deletion) = &mut self.deletion else { return false };
+        let Some(queue) = sending_queue(key) else { return false };
+        let Some(progress) = deletion.queues.get_mut(queue.id()) else { return false };
+        let accepted = QueueErasure::Accepted(receipt.stamp);
+        if *progress != QueueErasure::Sent(receipt.stamp) && *progress != accepted {
+            return false;
+        }
+
+        *progress = accepted;
+        if receipt.is_complete {
+            deletion.queues.remove(queue.id());
+        }
+        self.deletion.take_if(|deletion| !deletion.is_closed && deletion.queues.is_empty());
+        true
+    }
+
+    /// Returns true if the message with a key is the report of a job from before a deletion.
+    pub(crate) fn is_stale_report(&self, key: &str) -> bool {
+        if self.deleted_ms.is_none() && !self.is_being_deleted() {
+            return false;
+        }
+        let Some(queue) = sending_queue(key) else { return false };
+
+        let progress = self.deletion.as_ref().and_then(|deletion| deletion.queues.get(queue.id()));
+        let is_before_receipt = matches!(progress, Some(QueueErasure::Sent(_)));
+        // Release 0.3.0 has noted no queues, so the deletion may have missed this one. But the new entity has not used it.
+        let is_unused = self.deleted_ms.is_some()
+            && !self.queues.contains(queue.id())
+            && !is_full(self.queues.iter());
+        is_before_receipt || is_unused
+    }
+}
+
+fn sending_queue(key: &str) -> Option<EntityAddress> {
+    rows::parse_sender(key).filter(EntityAddress::is_queue)
+}
+
+fn is_full<'a>(queues: impl Iterator<Item = &'a String>) -> bool {
+    queues.map(|name| name.len() + QUEUE_OVERHEAD).sum::<usize>() >= QUEUES_LEN_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Deletes an entity that has used the queue `mail`, and returns the stamp of its request.
+    fn delete(record: &mut EntityRecord) -> u64 {
+        record.note_queue("mail");
+        record.begin_deletion(5);
+        let row = record.next_erasure(&EntityAddress::new("chat", "a").unwrap(), 5).unwrap();
+        record.reopen();
+        rows::parse_stamp(&row.key).unwrap()
+    }
+
+    #[test]
+    fn reports_are_stale_until_the_receipt_of_the_last_deletion() {
+        let key = "inbox/chat/000/a\t01-macula-jobs/mail";
+        let mut record = EntityRecord::default();
+        let earlier = delete(&mut record);
+        let stamp = delete(&mut record);
+        record.note_queue("mail");
+
+        record.apply_receipt(key, ErasureReceipt { stamp: earlier, is_complete: true });
+        assert!(record.is_stale_report(key));
+
+        record.apply_receipt(key, ErasureReceipt { stamp, is_complete: false });
+        assert!(!record.is_stale_report(key) && record.is_extended());
+
+        record.apply_receipt(key, ErasureReceipt { stamp, is_complete: true });
+        assert!(!record.is_being_deleted());
+        assert!(record.is_stale_report("inbox/chat/000/a\t01-macula-jobs/unused"));
+    }
+}

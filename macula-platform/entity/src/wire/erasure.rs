@@ -1,0 +1,31 @@
+//! Messages between an entity that is deleted and the queues that have its jobs. Their names and bodies are a stored format.
+
+use macula_core::wire;
+use serde::{Deserialize, Serialize};
+
+use super::EntityMessage;
+
+/// Name of the message that asks a queue to remove all earlier jobs of the sender.
+pub const ERASE_JOBS_REQUEST: &str = "macula.erase-jobs";
+
+/// Name of a message with a job of the deleting request. Such a job belongs to no entity.
+pub const DETACHED_JOB_REQUEST: &str = "macula.detached-job";
+
+/// Name of the message with an [`ErasureReceipt`], which the host handles itself.
+pub const ERASURE_RECEIPT: &str = "macula.erasure-receipt";
+
+/// Answer of a queue to [`ERASE_JOBS_REQUEST`]. No report of an earlier job follows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErasureReceipt {
+    /// Stamp of the request.
+    pub stamp: u64,
+    /// True if the jobs are gone. Otherwise another receipt follows.
+    pub is_complete: bool,
+}
+
+impl ErasureReceipt {
+    /// Returns the receipt in a message; `None` for any other message.
+    pub(crate) fn in_message(message: &EntityMessage) -> Option<Self> {
+        if message.name == ERASURE_RECEIPT { wire::decode(&message.body).ok() } else { None }
+    }
+}

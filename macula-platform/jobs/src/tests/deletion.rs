@@ -1,0 +1,239 @@
+//! Final deletion of entities that have jobs.
+
+use std::collections::BTreeSet;
+
+use macula_core::random::SeededRng;
+use macula_platform_entity::harness::{millis, pick};
+use macula_platform_entity::{
+    CallOrigin, EntityAddress, EntityClient, EntityMessage, EntityRepair, EntityRequest, Error,
+    SessionCall,
+};
+use tokio::time::sleep;
+
+use super::audit::{Snapshot, require};
+use super::cluster::{HOUR, JobCluster, MS, SECOND, queue, setup};
+use super::defects::QueueDefect;
+use super::program::{ORDER, Step, Submission, Task, peak, slow, task};
+use crate::rows::{self, decode, encode};
+use crate::wire::Request;
+
+fn order(id: &str) -> EntityAddress {
+    EntityAddress::new(ORDER, id).unwrap()
+}
+
+fn plain(token: u64) -> Submission {
+    Submission::of(task(token, &[]))
+}
+
+fn delayed(token: u64) -> Submission {
+    Submission { delay_ms: 36_000_000, omits_report: true, ..plain(token) }
+}
+
+fn goodbye(token: u64) -> Submission {
+    Submission { deletes: true, ..plain(token) }
+}
+
+fn reported(end: &Snapshot) -> Vec<u64> {
+    end.orders.reports.iter().map(|(token, ..)| *token).collect()
+}
+
+async fn start() -> JobCluster {
+    let (mut cluster, _) = JobCluster::of(queue()).await;
+    cluster.host_orders().await;
+    cluster
+}
+
+async fn erase(cluster: &JobCluster, id: &str) -> Result<usize, Error> {
+    Box::pin(cluster.nodes.caller.repair(&order(id), EntityRepair::Erase)).await
+}
+
+fn last_host(cluster: &JobCluster) -> u8 {
+    *cluster.nodes.hosts.keys().next_back().unwrap()
+}
+
+/// Waits until no job is ready, no message waits, and no record has a deletion.
+async fn settled(cluster: &JobCluster) -> Snapshot {
+    let is_settled = |it: &Snapshot| {
+        let stored = cluster.nodes.memory.rows.lock();
+        it.messages == 0
+            && it.jobs(rows::READY).next().is_none()
+            && !stored.values().any(|row| String::from_utf8_lossy(row).contains("is_closed"))
+    };
+    cluster.until_stored(is_settled).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_removes_jobs_in_all_states_and_spares_new_ones() {
+    let cluster = start().await;
+    let keyed = |task| Submission { key: Some("k".to_owned()), ..Submission::of(task) };
+    let unique = |token| Submission { unique: Some("u".to_owned()), ..delayed(token) };
+    let dead = Submission { omits_report: true, ..Submission::of(task(1, &[Step::GiveUp])) };
+    let old = [dead, keyed(task(2, &[Step::Hang])), keyed(task(3, &[])), unique(4)];
+    for new in old.into_iter().chain((100..170).map(delayed)) {
+        new.place(&cluster.jobs, "a").await.unwrap();
+    }
+    delayed(5).place(&cluster.jobs, "b").await.unwrap();
+    cluster.until(|it| [it.dead, it.running, it.blocked, it.delayed] == [1, 1, 1, 72]).await;
+
+    for new in [goodbye(6), plain(7), keyed(task(8, &[])), unique(9)] {
+        new.place(&cluster.jobs, "a").await.unwrap();
+    }
+    let end = settled(&cluster).await;
+    assert_eq!(end.orders.placed, [7, 8, 9, 5]);
+    assert_eq!(BTreeSet::from_iter(reported(&end)), BTreeSet::from([7, 8]));
+    cluster.until(|it| [it.dead, it.blocked, it.delayed, it.done] == [0, 0, 2, 3]).await;
+
+    let runs = cluster.runs(Clone::clone);
+    assert!(runs.iter().all(|run| run.token != 3), "a deleted job has started");
+    assert_eq!(peak(runs.iter().filter(|run| matches!(run.token, 2 | 8))), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_drops_messages_and_leaves_no_row_with_or_without_a_host() {
+    for has_host in [true, false] {
+        let mut cluster = start().await;
+        cluster.queue.pause().await.unwrap();
+        plain(1).place(&cluster.jobs, "a").await.unwrap();
+        if !has_host {
+            cluster.stop(last_host(&cluster)).await;
+        }
+        let shard = order("a").shard_number();
+        let key = |stamp: u64| format!("inbox/order/{shard:03}/a\t{stamp:016x}-order/b");
+        let messages = (0..300).map(|stamp| (key(stamp), encode(&"undecodable")));
+        cluster.nodes.memory.rows.lock().extend(messages);
+
+        assert_eq!(erase(&cluster, "a").await, Ok(1));
+        assert!(!cluster.nodes.memory.rows.lock().contains_key(&key(299)));
+        if !has_host {
+            cluster.host_orders().await;
+        }
+        assert!(settled(&cluster).await.rows.is_empty());
+        assert_eq!(erase(&cluster, "a").await, Ok(0));
+
+        cluster.skip(HOUR);
+        let stored = &cluster.nodes.memory.rows;
+        cluster.until_stored(|_| !stored.lock().keys().any(|key| key.ends_with("/a"))).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_refuses_waiting_calls_and_retries() {
+    let cluster = start().await;
+    delayed(1).place(&cluster.jobs, "b").await.unwrap();
+
+    // Both calls wait for the read of the record.
+    cluster.nodes.setup.faults.lock().delay = 300 * MS;
+    let first = goodbye(2);
+    let (deleted, overtaken) = tokio::join!(first.place(&cluster.jobs, "a"), async {
+        sleep(50 * MS).await;
+        plain(3).place(&cluster.jobs, "a").await
+    });
+    cluster.nodes.setup.faults.lock().delay = MS;
+    assert_eq!(deleted, Ok(()));
+    assert!(matches!(overtaken, Err(Error::Conflict(_))), "{overtaken:?}");
+
+    let session = Some(SessionCall::new(77, 1).resend(true));
+    let origin = Box::new(CallOrigin { user: "ada".into(), session });
+    let message = EntityMessage { name: "place".to_owned(), body: encode(&plain(4)) };
+    let request = EntityRequest { to: order("a"), message, once: None, timeout: 5 * SECOND };
+    let retried = EntityClient::new(&cluster.nodes.caller).call_from(Some(origin), request).await;
+    assert!(matches!(retried, Err(Error::Unknown(_))), "{retried:?}");
+    assert_eq!(settled(&cluster).await.orders.placed, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_works_beyond_the_quota_and_in_a_full_store() {
+    let mut setup = setup();
+    setup.config.tenant_quota_kib = 8;
+    let (mut cluster, _) = JobCluster::with(setup, queue()).await;
+    cluster.host_orders().await;
+    delayed(1).place(&cluster.jobs, "acme/a").await.unwrap();
+
+    cluster.nodes.rates.lock().is_full = true;
+    let mut last = goodbye(2);
+    last.task.padding = "x".repeat(20_000);
+    last.place(&cluster.jobs, "acme/a").await.unwrap();
+    let end = settled(&cluster).await;
+    assert!(end.rows.is_empty() && end.orders.placed.is_empty(), "{end:?}");
+    assert_eq!(cluster.runs(|run| run.token), [2]);
+}
+
+#[test]
+fn body_of_an_erasure_is_a_request_of_earlier_releases() {
+    assert_eq!(Request::Wait.message().body, encode(&"wait"));
+}
+
+/// Enqueues and deletes while stores and calls fail, and the owners of both sides crash.
+async fn world(seed: u64, defect: Option<QueueDefect>) -> Result<(), String> {
+    let mut rng = SeededRng::from_seed(seed);
+    let (mut cluster, mut queue_host) = JobCluster::for_crashes(queue()).await;
+    cluster.host_orders().await;
+    let mut order_host = last_host(&cluster);
+    cluster.nodes.probe.lock().defect = defect;
+    cluster.nodes.rates.lock().store = 0.02;
+    cluster.nodes.rates.lock().calls = 0.05;
+
+    // Tokens of the acknowledged jobs: of each living entity, and of all deleted ones.
+    let mut living = [BTreeSet::new(), BTreeSet::new()];
+    let mut deleted = BTreeSet::new();
+    for token in 0..40 {
+        let index = pick(&mut rng, 0..living.len());
+        let id = index.to_string();
+        match rng.gen_range(20) {
+            0 => {
+                cluster.kill(queue_host);
+                queue_host = cluster.add(queue()).await;
+            }
+            1 => {
+                cluster.kill(order_host);
+                cluster.host_orders().await;
+                order_host = last_host(&cluster);
+            }
+            2..=6 => {
+                let mut failures = 0;
+                while let Err(error) = erase(&cluster, &id).await {
+                    failures += 1;
+                    require!(failures < 10, "no deletion succeeds: {error}");
+                }
+                deleted.append(&mut living[index]);
+            }
+            draw => {
+                let running = Submission::of(slow(token, rng.gen_range(200)));
+                let new = if draw < 11 { delayed(token) } else { running };
+                if new.place(&cluster.jobs, &id).await.is_ok() {
+                    living[index].insert(token);
+                }
+            }
+        }
+        sleep(millis(&mut rng, 50)).await;
+    }
+
+    cluster.nodes.heal().await;
+    let end = settled(&cluster).await;
+    let waiting = end.jobs(rows::DELAYED).map(|(key, job)| decode::<Task>(key, &job.body).unwrap());
+    let mut found: BTreeSet<_> = waiting.map(|task| task.token).chain(reported(&end)).collect();
+    require!(living.iter().all(|it| it.is_subset(&found)), "lost some of {living:?}: {found:?}");
+    found.extend(&end.orders.placed);
+    require!(found.is_disjoint(&deleted), "kept some of {deleted:?}: {found:?}");
+    Ok(())
+}
+
+fn run_world(seed: u64, defect: Option<QueueDefect>) -> Result<(), String> {
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.unwrap().block_on(Box::pin(world(seed, defect)))
+}
+
+#[test]
+fn deletion_is_final_under_faults() {
+    for seed in macula_core::sim::seeds(4) {
+        assert_eq!(run_world(seed, None), Ok(()), "MACULA_SEED={seed} replays this");
+    }
+}
+
+#[test]
+fn deletion_world_detects_a_planted_bug() {
+    let mut found =
+        (0..8).filter_map(|seed| run_world(seed, Some(QueueDefect::ForgetsSender)).err());
+    assert!(found.any(|why| why.starts_with("kept")));
+}

@@ -64,14 +64,11 @@ pub use follower::EntityFollower;
 pub use hosting::Entities;
 #[doc(inline)]
 pub use macula_platform::entity::{
-    Config, CopyReport, EntityAddress, EntityPage, EntityPlacement, EntityRepair, EntityRuntime,
-    Error, HostShards, InboxMessage, KindShards, KindStatus, LabelPage, LabelQuery, LabelRow,
-    LabelValue, SessionCall, ShardMove, StoredEntity, StoredFailure, StoredReminder, UnhostedKind,
-    limits,
-};
-#[doc(inline)]
-pub use macula_platform::entity::{
-    EntityLog, EntityLogRange, EntityMap, EntityMapKey, EntityMapRange,
+    Config, CopyReport, DeletionProgress, EntityAddress, EntityDeletion, EntityLog, EntityLogRange,
+    EntityMap, EntityMapKey, EntityMapRange, EntityPage, EntityPlacement, EntityRepair,
+    EntityRuntime, Error, HostShards, InboxMessage, KindShards, KindStatus, LabelPage, LabelQuery,
+    LabelRow, LabelValue, SessionCall, ShardMove, StoredEntity, StoredFailure, StoredReminder,
+    UnhostedKind, limits,
 };
 pub use request::{Entity, Request};
 pub use versions::StateVersions;

@@ -19,7 +19,7 @@
 //! | `runtime` | state that the following parts share on a node |
 //! | `service` | requests between nodes, and their admission |
 //! | `client` | callers: retries, batches, cycles and followers |
-//! | `operator` | views, repairs, and the move to another store |
+//! | `operator` | views, repairs, deletions, and the move to another store |
 //! | `labels` | search by label, and the check of its rows |
 //! | `actor` | IO of a host, and the actors of its entities |
 //!
@@ -77,6 +77,7 @@ pub use label_value::{LabelValue, StateLabels};
 pub use labels::query::{LabelPage, LabelQuery, LabelRow, find_by_label};
 pub use operator::adoption::{adopt_store, diagnose_store};
 pub use operator::copy::CopyReport;
+pub use operator::deletion::{DeletionProgress, EntityDeletion};
 pub use operator::inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};
 pub use operator::stored::{
     InboxMessage, StoredEntity, StoredFailure, StoredReminder, UnhostedKind, read_states,

@@ -3,6 +3,7 @@
 pub(crate) mod adoption;
 pub(crate) mod copy;
 mod damaged_rows;
+pub(crate) mod deletion;
 mod export;
 pub(crate) mod inspect;
 mod repair;

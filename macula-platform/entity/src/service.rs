@@ -23,7 +23,7 @@ use crate::turn::labels_of;
 use crate::wire::repair::EntityRepair;
 use crate::wire::{
     BatchedCall, CALL_LEN_MAX, CallAttempt, FOLLOW_REQUEST, LabelStatus, NOTICE_LEN_MAX,
-    REPLY_LIMITS, REQUEST_LIMITS, Request, RequestDigest, Response, StoreMarker,
+    REPLY_LIMITS, REQUEST_LIMITS, Request, RequestDigest, Response, StoreMarker, VolatileQuery,
 };
 
 /// Handler of the requests of other nodes.
@@ -165,6 +165,7 @@ async fn execute(runtime: &EntityRuntime, caller: &Caller, request: Request) -> 
             return Box::pin(runtime.0.batches.collect(caller.node(), number)).await;
         }
         Request::Waiters(entity) => (host::Input::Waiters(entity, responder), true),
+        Request::Volatile(query) => (host::Input::Volatile(Box::new(query), responder), true),
         Request::Notify(receivers) => (host::Input::Notify(receivers), false),
         Request::Withdraw { to, id, cycle } => (host::Input::Withdraw { to, id, cycle }, false),
         Request::Changed(entities) => {
@@ -251,7 +252,7 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         | Request::Problem(address)
         | Request::Withdraw { to: address, .. } => std::slice::from_ref(address),
         Request::Notify(addresses) | Request::Changed(addresses) => addresses,
-        Request::Labels(kind, _) => {
+        Request::Labels(kind, _) | Request::Volatile(VolatileQuery { kind, .. }) => {
             return admit_all(&EntityAddress::access_pattern(kind, "")).map(|()| request);
         }
         Request::Calls(_, calls)
@@ -363,8 +364,11 @@ mod tests {
         assert_eq!(refusal(&labels), Some(RequestRefusal::Forbidden("cart.**".to_owned())));
         let check = Request::CheckStore(super::StoreMarker::default());
         assert_eq!(refusal(&check), Some(RequestRefusal::Forbidden("**".to_owned())));
+        let query = super::VolatileQuery { kind: "cart".to_owned(), ..Default::default() };
+        let volatile = Request::Volatile(query);
+        assert_eq!(refusal(&volatile), refusal(&labels));
         // Batches have tests of their own.
-        let others = [check, labels, Request::Calls(1, Vec::new()), Request::Collect(1)];
+        let others = [check, labels, volatile, Request::Calls(1, Vec::new()), Request::Collect(1)];
         let kinds: HashSet<_> =
             requests("acme/2", 1).iter().chain(&others).map(std::mem::discriminant).collect();
         assert_eq!(kinds.len(), variant_names::<Request>().len(), "a request is not tried");

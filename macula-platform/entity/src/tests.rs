@@ -16,6 +16,7 @@ mod limits;
 mod log;
 mod moves;
 mod ownership;
+mod prefixes;
 mod quotas;
 mod repairs;
 mod reverse_ranges;

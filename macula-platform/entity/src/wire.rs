@@ -252,6 +252,24 @@ pub(crate) enum Request {
     Changed(Vec<EntityAddress>),
     /// Asks for the [`LabelStatus`] of a kind. The host must have fenced the earlier owners of these shards.
     Labels(String, Vec<u8>),
+    /// Asks for a page of addresses. An empty page is the last one.
+    Volatile(VolatileQuery),
+}
+
+/// Entities whose state is only in the memory of a host, in the order of their addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VolatileQuery {
+    pub(crate) kind: String,
+    pub(crate) prefix: String,
+    pub(crate) after: Option<EntityAddress>,
+}
+
+impl VolatileQuery {
+    pub(crate) fn matches(&self, address: &EntityAddress) -> bool {
+        address.kind() == self.kind
+            && address.id().starts_with(&self.prefix)
+            && self.after.as_ref().is_none_or(|after| address > after)
+    }
 }
 
 /// Name and id of the store that has the entities of a cluster.

@@ -28,6 +28,7 @@
 
 mod admission;
 mod claims;
+mod clearing;
 mod declaration;
 mod erasure;
 mod lifecycle;

@@ -40,6 +40,9 @@ pub(crate) enum Request {
     List(JobState, String, usize),
     /// The reply is a [`JobChangeReply`].
     Change(JobRepair, Vec<JobPosition>),
+    /// Deletes some jobs that do not run. The reply is the number of all jobs before that. The crate of entities sends this
+    /// request when it deletes a tenant.
+    Clear,
     Pause(bool),
     Remove,
     /// The reply is a [`RebuildReply`]. An owner of release 0.3.0 refuses this as unsupported.

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod calls_under_kills;
 mod churn;
+mod deleted_text;
 mod examples;
 mod fuzz;
 mod jobs;

@@ -106,6 +106,14 @@ impl EntityRuntime {
             compat::check_state_version(to, state)?;
         }
 
+        self.repair_at_owner(to, repair).await
+    }
+
+    pub(super) async fn repair_at_owner(
+        &self,
+        to: &EntityAddress,
+        repair: EntityRepair,
+    ) -> Result<usize, Error> {
         let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(&repair) };
         let request = EntityRequest { to: to.clone(), message, once: None, timeout: TIMEOUT };
         match EntityClient::new(self).call_with_retries(None, request).await {
@@ -117,7 +125,7 @@ impl EntityRuntime {
 }
 
 /// Returns true if no node owns an entity, or is about to.
-fn is_unhosted(table: &PlacementTable, address: &EntityAddress) -> bool {
+pub(super) fn is_unhosted(table: &PlacementTable, address: &EntityAddress) -> bool {
     let mut hosts =
         table.kinds.get(address.kind()).into_iter().flat_map(|kind| kind.hosts.values());
     !table.is_copying

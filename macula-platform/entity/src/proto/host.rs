@@ -328,6 +328,10 @@ impl Machine for ShardHost {
             Input::Call(call, responder) => self.admit(now, call, responder),
             Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),
             Input::Waiters(entity, responder) => self.report_waiters(now, &entity, responder),
+            Input::Volatile(query, responder) => {
+                let response = self.activations.list_volatile(&query);
+                self.outputs.push_back(Output::Respond(responder, response));
+            }
             Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),
             Input::Confirm { kind, shards, reply, responder } => {
                 let epoch =

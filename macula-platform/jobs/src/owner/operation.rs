@@ -7,6 +7,7 @@ use macula_platform_entity::Error;
 
 use super::admission::EnqueueOperation;
 use super::claims::PullOperation;
+use super::clearing::ClearOperation;
 use super::declaration::DeclarationTimes;
 use super::erasure::ErasureOperation;
 use super::rebuild::RebuildOperation;
@@ -21,6 +22,7 @@ use crate::wire::Request;
 pub(super) enum QueueOperation {
     Enqueue(EnqueueOperation),
     Pull(PullOperation),
+    Clear(ClearOperation),
     Timer(TimerOperation),
     List {
         state: JobState,
@@ -46,6 +48,7 @@ impl QueueOperation {
         Ok(match request {
             Request::Enqueue(jobs) => Self::Enqueue(EnqueueOperation::begin(txn, jobs, is_call)?),
             Request::Pull(pull) => Self::Pull(PullOperation::begin(txn, pull)?),
+            Request::Clear => Self::Clear(ClearOperation::begin(txn)),
             Request::Timer if !is_call => Self::Timer(TimerOperation::Begin),
             Request::List(state, after, jobs_max) => Self::List { state, after, jobs_max },
             Request::Change(repair, jobs) => Self::Change(ChangeOperation::new(repair, jobs)),
@@ -78,6 +81,7 @@ impl QueueOperation {
         Ok(match self {
             Self::Enqueue(enqueue) => enqueue.step(txn)?.as_ref().map(encode),
             Self::Pull(pull) => pull.step(txn)?.as_ref().map(encode),
+            Self::Clear(clear) => clear.step(txn)?.as_ref().map(encode),
             Self::Timer(timer) => timer.step(txn, now)?.as_ref().map(encode),
             Self::List { state, after, jobs_max } => {
                 Some(encode(&repair::list(txn, *state, after, *jobs_max)?))

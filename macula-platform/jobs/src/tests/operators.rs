@@ -146,3 +146,17 @@ async fn deletion_by_state_spares_the_jobs_that_it_moves_into_that_state() {
     blocked.sort();
     assert!(left == blocked, "other jobs than the blocked ones are left");
 }
+
+#[tokio::test(start_paused = true)]
+async fn deletion_of_a_prefix_clears_a_queue_only_on_purpose() {
+    let (cluster, _) = with_all_states().await;
+    let name = cluster.queue.status().await.unwrap().name;
+    let deletion = || cluster.nodes.caller.delete_prefix(&name);
+
+    assert_eq!(deletion().await, Ok(0));
+    assert_eq!(cluster.queue.status().await.unwrap().dead, 7);
+
+    assert_eq!(deletion().kind(macula_platform_entity::QUEUE_KIND).await, Ok(0));
+    let left = cluster.queue.status().await.unwrap();
+    assert_eq!([left.ready, left.running, left.delayed, left.blocked, left.dead], [0; 5]);
+}

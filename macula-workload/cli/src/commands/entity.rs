@@ -1,5 +1,6 @@
 //! `macula entity`: entities, through a running node.
 
+mod delete;
 mod repair;
 
 use std::time::Duration;

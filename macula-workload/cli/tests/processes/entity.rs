@@ -173,3 +173,29 @@ fn doctor_names_a_kind_whose_work_has_no_host() {
     until("the finding of the doctor", is_named);
     node.stop();
 }
+
+#[test]
+fn tenant_is_deleted_only_with_confirmation_and_the_audit_has_it() {
+    let folders = Folders::new("entity-tenant");
+    folders.init("a", None);
+    let node = host(&folders, &[]);
+    for id in ["acme/1", "acme/2", "acme2/1"] {
+        write(&folders, id);
+    }
+
+    let preview = refusal(&folders, &["delete", "--tenant", "acme"], 2);
+    assert!(preview.contains("matches 2 entities") && preview.contains("--yes"), "{preview}");
+    assert!(refusal(&folders, &["delete", "--prefix", "", "--yes"], 2).contains("is empty"));
+    assert!(refusal(&folders, &["delete", "--tenant", "", "--yes"], 2).contains("not empty"));
+    refusal(&folders, &["delete", "hot", "--final", "--yes"], 2);
+    refusal(&folders, &["delete", "hot", "acme/1", "--purge"], 2);
+    refusal(&folders, &["delete", "hot", "acme/1", "--tenant", "acme", "--yes"], 2);
+
+    let done = entity(&folders, &["delete", "--tenant", "acme", "--yes", "--purge"]);
+    assert_eq!(done, "deleted 2 entities, and purged the voters\n");
+    assert_eq!(entity(&folders, &["delete", "hot", "acme2/1", "--final"]), "deleted 1 entity\n");
+    assert!(entity(&folders, &["list", "hot"]).starts_with("no entities"));
+    let audit = text(&run(&folders, &["audit", "--json"]).stdout);
+    assert!(audit.contains("entity_erase_prefix") && audit.contains("prefix=acme/"), "{audit}");
+    node.stop();
+}

@@ -6,8 +6,8 @@ use http::Method;
 use serde_json::Value;
 
 use super::op::{
-    self, crdt, dht, election, entity, entity_data, entity_repair, entity_store, job, job_queue,
-    kv, mesh, node, raft, rpc, topics, tree,
+    self, crdt, dht, election, entity, entity_data, entity_deletion, entity_repair, entity_store,
+    job, job_queue, kv, mesh, node, raft, rpc, topics, tree,
 };
 use super::operation::{Operation, OperationEntry, UnaryOperation};
 use super::scope::AdminScope;
@@ -129,6 +129,9 @@ operations! {
     single EntityExport     "entity_export"     Data    [GET "/entity-states/{kind}/{*id}"] -> Value;
     single EntityReplace    "entity_replace"    Operate [PUT "/entity-states/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
     single EntityDelete     "entity_delete"     Operate [DELETE "/entity-states/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
+    single EntityErase      "entity_erase"      Operate [DELETE "/entities/{kind}/{*id}"] -> entity_deletion::EntityEraseResult;
+    single EntityErasePrefix "entity_erase_prefix" Operate [DELETE "/entities"] -> entity_deletion::EntityEraseResult;
+    single EntityCountPrefix "entity_count_prefix" Data [GET "/entity-counts"] -> entity_deletion::EntityCountList;
     single EntityDrop       "entity_drop"       Operate [POST "/entity-repairs/drop/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
     single EntityRetry      "entity_retry"      Operate [POST "/entity-repairs/retry/{kind}/{*id}"] -> entity_repair::EntityRepairResult;
     single EntityForget     "entity_forget"     Operate [POST "/entity-repairs/forget/{kind}/{*id}"] -> entity_repair::EntityRepairResult;

@@ -5,6 +5,9 @@ use std::collections::{BTreeSet, HashMap};
 use super::activation::Activation;
 use super::messages::ActivationId;
 use crate::address::{EntityAddress, ShardId};
+use crate::limits::PAGE_ROWS;
+use crate::rows::record::encode;
+use crate::wire::{Response, VolatileQuery};
 
 #[derive(Debug, Default)]
 pub(super) struct ActivationTable {
@@ -54,6 +57,19 @@ impl ActivationTable {
         self.ordered
             .range(EntityAddress::before(shard)..)
             .take_while(move |address| address.shard() == shard)
+    }
+
+    /// Responds with a page of the entities whose state is only in memory.
+    pub(super) fn list_volatile(&self, query: &VolatileQuery) -> Response {
+        let rest = match &query.after {
+            Some(after) => self.ordered.range(after.clone()..),
+            None => self.ordered.range::<EntityAddress, _>(..),
+        };
+        let volatile = rest.filter(|address| {
+            query.matches(address)
+                && self.get(address).is_some_and(|found| found.volatile_state.is_some())
+        });
+        Response::Done(Ok(encode(&volatile.take(PAGE_ROWS).collect::<Vec<_>>())))
     }
 
     /// Adds an entity that is not in the table.

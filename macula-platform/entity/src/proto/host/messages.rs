@@ -17,7 +17,7 @@ use crate::rows;
 use crate::rows::usage::TenantMeasurement;
 use crate::store::{RowPage, StoreCommit};
 use crate::turn::{EntityTurn, TurnOutcome};
-use crate::wire::{CallAttempt, EntityCallId, Response};
+use crate::wire::{CallAttempt, EntityCallId, Response, VolatileQuery};
 
 /// Callback for the response to a call. The state machine only passes it to its driver.
 #[derive(derive_more::Debug)]
@@ -80,6 +80,7 @@ pub(crate) enum Input {
         cycle: Vec<String>,
     },
     Waiters(EntityAddress, CallResponder),
+    Volatile(Box<VolatileQuery>, CallResponder),
     Notify(Vec<EntityAddress>),
     /// Asks for this reply, if the host has an epoch for each of these shards of a kind.
     Confirm {

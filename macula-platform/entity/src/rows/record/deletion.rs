@@ -71,7 +71,10 @@ impl EntityRecord {
 
     /// Returns true if the record has more than an earlier deletion has left.
     pub(crate) fn has_content(&self) -> bool {
-        let has_replies = self.deleted_ms.is_none() && self.reply_count() > 0;
+        let has_replies = match self.deleted_ms {
+            Some(_) => self.has_reply_content(),
+            None => self.reply_count() > 0 || self.overflow.is_some(),
+        };
         self.data_len() > 0 || self.has_used_queues() || has_replies
     }
 

@@ -195,6 +195,15 @@ impl EntityRecord {
         self.cleanup_ms = None;
     }
 
+    /// Returns true if a session has more than erased outcomes, and the single byte with which a deletion replies.
+    pub(super) fn has_reply_content(&self) -> bool {
+        let mut outcomes = self.sessions.values().flat_map(|session| session.outcomes.values());
+        outcomes.any(|outcome| match outcome {
+            Ok(reply) => reply.len() > 1,
+            Err(error) => !matches!(error, Error::Unknown(_)),
+        })
+    }
+
     /// Returns an upper bound of the length of the replies with a key.
     pub(crate) fn keyed_replies_len(&self) -> usize {
         self.once.iter().map(|(key, keyed)| keyed_len(key, &keyed.request, &keyed.reply)).sum()

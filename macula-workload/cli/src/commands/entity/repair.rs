@@ -6,6 +6,7 @@ use super::super::client::query;
 use super::super::report::{count, report};
 use super::super::{CommandFailure, argument};
 use super::EntityArgs;
+use super::delete::{self, EntityDeleteArgs};
 
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::commands) enum RepairCommand {
@@ -40,9 +41,14 @@ pub(in crate::commands) enum RepairCommand {
         #[arg(value_name = "JSON", allow_negative_numbers = true)]
         state: String,
     },
-    /// Delete the state, the reminders and the expiry of an entity. Its waiting messages stay.
-    #[command(after_help = "Example:\n  macula entity delete match acme/7")]
-    Delete(EntityArgs),
+    /// Delete an entity, or all entities of a tenant or prefix.
+    ///
+    /// Without options, the command deletes the state, the reminders and the expiry of one entity. Its waiting messages
+    /// and its jobs stay. A final deletion removes those too. If that is interrupted, repeat the command.
+    #[command(
+        after_help = "Examples:\n  macula entity delete match acme/7\n  macula entity delete match acme/7 --final\n  macula entity delete --tenant acme --purge\n  macula entity delete chat --prefix acme/ada/ --yes"
+    )]
+    Delete(EntityDeleteArgs),
 }
 
 pub(super) fn run(command: RepairCommand) -> Result<(), CommandFailure> {
@@ -64,9 +70,7 @@ pub(super) fn run(command: RepairCommand) -> Result<(), CommandFailure> {
             let done = query(&target, op::EntityReplace { kind, id, state })?;
             (done, target, "replaced the state of".into())
         }
-        RepairCommand::Delete(EntityArgs { kind, id, target }) => {
-            (query(&target, op::EntityDelete { kind, id })?, target, "deleted".into())
-        }
+        RepairCommand::Delete(args) => return delete::run(&args),
     };
     done.print(&target, |done| report(&format!("{action} {}", done.entity), "", ""))
 }

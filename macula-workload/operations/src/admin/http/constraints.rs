@@ -113,6 +113,7 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
         ("entity", "after") if owner == "entity_find" => soft(matching(LABEL_CURSOR, 768)),
         ("entity", "prefix") if owner == "entity_find" => soft(printable(ID_LEN_MAX)),
         ("entity", "after" | "equals" | "from" | "before") => soft(printable(ID_LEN_MAX)),
+        ("entity", "prefix") if owner.ends_with("_prefix") => printable(ID_LEN_MAX),
         ("entity", "prefix") => soft(text(0, ID_LEN_MAX)),
         (_, "question" | "body" | "state") | ("crdt" | "CrdtUpdate", "value") => {
             json!({ "$ref": PROGRAM_VALUE })

@@ -163,3 +163,23 @@ fn rebuild_keeps_a_healthy_queue_and_creates_none() -> test::Result {
         Ok(())
     })
 }
+
+#[test]
+fn deletion_of_a_tenant_clears_only_its_queues() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        let node = mesh.node(0);
+        node.spawn_queue(Queue::<Mail>::new().tenant("acme")).await?;
+        for tenant in ["acme", "acme2"] {
+            node.enqueue(&Mail(String::new())).tenant(tenant).await?;
+        }
+
+        for (prefix, left) in [("acme/ma", 1), ("acme/", 0)] {
+            let done =
+                ask(&node, "entity_erase_prefix", json!({ "prefix": prefix })).await.unwrap();
+            assert_eq!(done["finished"], true);
+            assert_eq!(node.jobs().queue("acme/mail").status().await?.ready, left);
+        }
+        assert_eq!(node.jobs().queue("acme2/mail").status().await?.ready, 1);
+        Ok(())
+    })
+}

@@ -1,0 +1,331 @@
+//! Work of a deletion. The deletion of a prefix makes passes until one finds nothing, because an entity that is not deleted yet
+//! can send a message to one that is.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use macula_core::clock::{Clock as _, TokioClock, deadline_after};
+use macula_core::wire;
+use tokio::time::{sleep, timeout_at};
+
+use super::search::{EntitySelection, PrefixSearch, is_unfinished};
+use super::unhosted;
+use crate::address::EntityAddress;
+use crate::client::EntityClient;
+use crate::error::Error;
+use crate::placement::table::PlacementTable;
+use crate::rows::record::encode;
+use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
+use crate::wire::EntityMessage;
+use crate::wire::repair::EntityRepair;
+
+/// Maximum number of entities that are deleted at a time.
+const CONCURRENT_MAX: usize = 64;
+
+/// Number of failures at which a pass ends early. The cause then is not in single entities.
+const FAILURES_MAX: usize = 256;
+
+/// Maximum number of the passes that find entities with content.
+const PASSES_MAX: usize = 32;
+
+/// Bounds of the delay between two passes, which doubles.
+const DELAY_MIN: Duration = Duration::from_millis(10);
+const DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Last part of the time limit, in which no entity is begun. So the replies for the others arrive, and are counted.
+const MARGIN_MAX: Duration = Duration::from_secs(1);
+
+/// Time limit of a request to a queue: enough for a takeover after a crash.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Progress of an [`EntityDeletion`](crate::EntityDeletion).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeletionProgress {
+    /// Number of entities that were deleted. An entity counts again if a call or a message has created it again.
+    pub deleted: u64,
+    /// Description of an entity or a host for which the deletion waits.
+    pub waiting_for: Option<String>,
+    /// True if nothing is left in the store.
+    pub is_finished: bool,
+}
+
+impl fmt::Display for DeletionProgress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} deleted", self.deleted)?;
+        match &self.waiting_for {
+            Some(subject) => write!(f, ", waiting for {subject}"),
+            None => Ok(()),
+        }
+    }
+}
+
+pub(super) type DeletionObserver = Box<dyn FnMut(&DeletionProgress) + Send>;
+
+#[derive(Debug)]
+pub(super) enum DeletionTarget {
+    One(EntityAddress),
+    Prefix(EntitySelection),
+}
+
+/// Findings of one pass.
+#[derive(Default)]
+struct DeletionPass {
+    /// An entity that had content.
+    found: Option<EntityAddress>,
+    waiting_for: Option<String>,
+    failures: Vec<Error>,
+}
+
+pub(super) struct DeletionRun {
+    runtime: EntityRuntime,
+    observers: Vec<DeletionObserver>,
+    progress: DeletionProgress,
+    /// True once a request may have deleted something.
+    has_effect: bool,
+    /// Time after which no entity is begun.
+    last_start: Instant,
+    deadline: Instant,
+    delay: Duration,
+}
+
+impl DeletionRun {
+    pub(super) fn new(
+        runtime: EntityRuntime,
+        timeout: Duration,
+        observers: Vec<DeletionObserver>,
+    ) -> Self {
+        let now = TokioClock.now();
+        Self {
+            runtime,
+            observers,
+            progress: DeletionProgress::default(),
+            has_effect: false,
+            last_start: deadline_after(now, timeout.saturating_sub(MARGIN_MAX.min(timeout / 4))),
+            deadline: deadline_after(now, timeout),
+            delay: DELAY_MIN,
+        }
+    }
+
+    /// Deletes until nothing is left, or until the time is over.
+    pub(super) async fn delete(
+        mut self,
+        target: DeletionTarget,
+    ) -> Result<DeletionProgress, Error> {
+        let deadline = self.deadline;
+        let work = async {
+            match &target {
+                DeletionTarget::One(address) => Box::pin(self.delete_one(address)).await,
+                DeletionTarget::Prefix(selection) => Box::pin(self.delete_all(selection)).await,
+            }
+        };
+        let ended = timeout_at(deadline.into(), work).await;
+
+        match ended {
+            Ok(Ok(())) => {
+                self.progress.is_finished = true;
+                self.progress.waiting_for = None;
+            }
+            Ok(Err(error)) if self.has_effect => {
+                let reason = match error {
+                    Error::Unknown(reason) => reason,
+                    error => error.to_string(),
+                };
+                return Err(Error::Unknown(format!(
+                    "the deletion is incomplete, so repeat it ({} deleted): {reason}",
+                    self.progress.deleted
+                )));
+            }
+            Ok(Err(error)) => return Err(error),
+            Err(_elapsed) => {}
+        }
+        self.report();
+        Ok(self.progress)
+    }
+
+    /// Deletes an entity once, and waits for its host. A new entity with that id stays.
+    async fn delete_one(&mut self, address: &EntityAddress) -> Result<(), Error> {
+        self.runtime.check_kind_access(address.kind())?;
+        if self.runtime.current_store().await?.is_none() {
+            return Ok(());
+        }
+
+        let erased = erase(self.runtime.clone(), address.clone(), false).await;
+        self.count(erased)?;
+
+        while let Some(store) = self.runtime.current_store().await? {
+            let record = unhosted::read_record(&*store, address).await?;
+            if !is_unfinished(&record) {
+                break;
+            }
+            Box::pin(unhosted::complete(&self.runtime, address)).await?;
+            self.pause(Some(describe_wait(address))).await;
+        }
+        Ok(())
+    }
+
+    async fn delete_all(&mut self, selection: &EntitySelection) -> Result<(), Error> {
+        selection.check(&self.runtime).await?;
+
+        let mut passes = 0;
+        while let Some(search) = PrefixSearch::begin(&self.runtime, selection).await? {
+            let DeletionPass { found, waiting_for, failures } = Box::pin(self.pass(search)).await?;
+            if let Some(error) = failures.into_iter().next() {
+                return Err(error);
+            }
+
+            match found {
+                None if waiting_for.is_none() => break,
+                None => {}
+                Some(address) if passes == PASSES_MAX => {
+                    return Err(Error::Conflict(format!(
+                        "entities such as {address} are created again and again: first stop the calls and messages to them"
+                    )));
+                }
+                Some(_) => passes += 1,
+            }
+            self.pause(waiting_for).await;
+        }
+        Ok(())
+    }
+
+    /// Deletes all that one search finds. An entity that fails does not stop the others.
+    async fn pass(&mut self, mut search: PrefixSearch) -> Result<DeletionPass, Error> {
+        let mut pass = DeletionPass::default();
+        while pass.failures.len() < FAILURES_MAX
+            && let Some(page) = search.next_page().await?
+        {
+            if let Some(host) = page.silent_host {
+                pass.waiting_for = Some(format!("a response of the host {}", host.short()));
+            }
+            for address in &page.unfinished {
+                pass.waiting_for = Some(describe_wait(address));
+                if search.table.claim(address.shard()).is_none() {
+                    self.has_effect = true;
+                    let completed = Box::pin(unhosted::complete(&self.runtime, address)).await;
+                    pass.failures.extend(completed.err());
+                }
+            }
+
+            let (queues, mut entities): (Vec<_>, Vec<_>) =
+                page.live.into_iter().partition(EntityAddress::is_queue);
+            for queue in queues {
+                match self.clear_queue(&queue).await {
+                    Ok(true) => pass.waiting_for = Some(describe_wait(&queue)),
+                    Ok(false) => {}
+                    Err(error) => pass.failures.push(error),
+                }
+            }
+
+            while let Some(first) = entities.first() {
+                pass.found = Some(first.clone());
+                let batch = take_batch(&mut entities, &search.table);
+                let has_owners =
+                    batch.iter().all(|entity| search.table.claim(entity.shard()).is_some());
+                self.erase_batch(batch, page.is_intact && has_owners, &mut pass.failures).await;
+            }
+        }
+        Ok(pass)
+    }
+
+    async fn erase_batch(
+        &mut self,
+        batch: Vec<EntityAddress>,
+        is_direct: bool,
+        failures: &mut Vec<Error>,
+    ) {
+        if TokioClock.now() > self.last_start {
+            // The deadline ends the run.
+            std::future::pending::<()>().await;
+        }
+
+        let mut running = FuturesUnordered::new();
+        for address in batch {
+            running.push(erase(self.runtime.clone(), address, is_direct));
+        }
+        while let Some(erased) = running.next().await {
+            failures.extend(self.count(erased).err());
+        }
+        self.report();
+    }
+
+    /// Deletes the jobs of a queue that do not run. Returns true if the queue had any job.
+    async fn clear_queue(&mut self, queue: &EntityAddress) -> Result<bool, Error> {
+        // The request is `Clear` of the crate of jobs. The reply is the number of jobs before it.
+        let message = EntityMessage { name: "macula.queue".to_owned(), body: encode(&"clear") };
+        self.has_effect = true;
+
+        let mut earlier = None;
+        loop {
+            let client = EntityClient::new(&self.runtime);
+            let call = client.call_idempotent(queue.clone(), message.clone(), QUEUE_TIMEOUT);
+            let reply = Box::pin(call).await?;
+            let jobs: u64 =
+                wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string()))?;
+            if jobs == 0 || earlier.is_some_and(|earlier: u64| earlier <= jobs) {
+                return Ok(earlier.is_some());
+            }
+            earlier = Some(jobs);
+        }
+    }
+
+    fn count(&mut self, erased: Result<bool, Error>) -> Result<(), Error> {
+        self.has_effect |= matches!(erased, Ok(_) | Err(Error::Unknown(_)));
+        self.progress.deleted += u64::from(erased?);
+        Ok(())
+    }
+
+    async fn pause(&mut self, waiting_for: Option<String>) {
+        self.progress.waiting_for = waiting_for;
+        self.report();
+        sleep(self.delay).await;
+        self.delay = DELAY_MAX.min(self.delay * 2);
+    }
+
+    fn report(&mut self) {
+        for observe in &mut self.observers {
+            observe(&self.progress);
+        }
+    }
+}
+
+/// Begins the deletion of an entity, which its host completes. Returns true if the entity had anything.
+///
+/// With `is_direct`, the entity has an owner and an intact record. That saves two reads of the whole placement.
+async fn erase(
+    runtime: EntityRuntime,
+    address: EntityAddress,
+    is_direct: bool,
+) -> Result<bool, Error> {
+    let count = if is_direct {
+        Box::pin(runtime.repair_at_owner(&address, EntityRepair::Erase)).await?
+    } else {
+        Box::pin(runtime.repair(&address, EntityRepair::Erase)).await?
+    };
+    Ok(count > 0)
+}
+
+/// Takes entities that can be deleted together. In a shard without an owner, each repair would fence the others.
+fn take_batch(entities: &mut Vec<EntityAddress>, table: &PlacementTable) -> Vec<EntityAddress> {
+    let mut batch = Vec::new();
+    let mut shards = BTreeSet::new();
+    for address in std::mem::take(entities) {
+        let has_owner = table.claim(address.shard()).is_some();
+        if batch.len() < CONCURRENT_MAX && (has_owner || shards.insert(address.shard_number())) {
+            batch.push(address);
+        } else {
+            entities.push(address);
+        }
+    }
+    batch
+}
+
+fn describe_wait(address: &EntityAddress) -> String {
+    if address.is_queue() {
+        format!("the jobs of the queue {}", address.id())
+    } else {
+        format!("the rows and jobs of {address}")
+    }
+}

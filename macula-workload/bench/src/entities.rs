@@ -1,5 +1,7 @@
 //! The entity suite: three processes that host the entities and are the voters, and callers on a fourth node.
 
+mod archive;
+mod costs;
 mod counter;
 mod load;
 mod moves;
@@ -9,7 +11,7 @@ use std::time::Duration;
 
 use macula_workload::Node;
 
-pub(crate) use self::counter::host;
+use self::archive::BenchArchive;
 use self::counter::{COLD_IDLE, Cold, ECHO, Hot, VALUE_LEN, Work};
 pub(crate) use self::load::{CallTimings, run_callers};
 pub(crate) use self::moves::wait_balanced;
@@ -43,7 +45,20 @@ pub(super) fn run(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
     })
 }
 
-/// Runs a suite on three voters, which their flags make the hosts of two kinds.
+/// Makes a node a host of the benchmark.
+pub(crate) async fn host(node: &Node) -> macula_workload::Result<()> {
+    node.spawn_entities(BenchArchive::entities().idle(COLD_IDLE)).await?;
+    counter::host(node).await
+}
+
+/// Runs only the measurements of `--costs`.
+pub(super) fn run_costs(amounts: Amounts, folder: &Path) -> anyhow::Result<Suite> {
+    run_on_hosts("entities", &["--host-bench-entities"], folder, async |cluster| {
+        Box::pin(costs::measure(cluster, amounts.scale)).await
+    })
+}
+
+/// Runs a suite on three voters, which their flags make the hosts of its kinds.
 pub(crate) fn run_on_hosts(
     suite: &'static str,
     flags: &'static [&'static str],

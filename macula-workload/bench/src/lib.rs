@@ -38,6 +38,9 @@ pub struct BenchArgs {
     /// Simulate a mesh of 100,000 nodes as well, which takes many minutes and some GiB (dht). Store a million entities or jobs (entities, jobs).
     #[arg(long)]
     large: bool,
+    /// Measure only what requests to a long log and to a large state cost, beside small ones (entities).
+    #[arg(long, conflicts_with = "large")]
+    costs: bool,
     /// Folder for temporary files, which has to be on a disk (kv, entities, jobs).
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
@@ -56,6 +59,7 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
         SuiteName::Pubsub => pubsub::run(amounts),
         SuiteName::Dht => dht::run(amounts),
         SuiteName::Kv => kv::run(amounts, &args.dir),
+        SuiteName::Entities if args.costs => entities::run_costs(amounts, &args.dir),
         SuiteName::Entities => entities::run(amounts, &args.dir),
         SuiteName::Jobs => jobs::run(amounts, &args.dir),
         SuiteName::Crdt => crdt::run(amounts),

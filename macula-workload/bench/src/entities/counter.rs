@@ -58,8 +58,8 @@ impl<const IS_HOT: bool> Request<BenchCounter<IS_HOT>> for Work {
     }
 }
 
-/// Makes a node a host of the benchmark.
-pub(crate) async fn host(node: &Node) -> Result<()> {
+/// Makes a node a host of the counters.
+pub(super) async fn host(node: &Node) -> Result<()> {
     node.spawn_entities(Entities::<Hot>::new().on::<Work>()).await?;
     node.spawn_entities(Entities::<Cold>::new().on::<Work>().idle(COLD_IDLE)).await?;
     node.rpc().serve(ECHO, |number: usize| async move { Ok::<_, Error>(number) }).await?;

@@ -15,14 +15,17 @@ use crate::report::{Measure, quantile};
 
 /// Waits until each of the three hosts has a third of the shards, and returns the leader of the voters.
 pub(crate) async fn wait_balanced(cluster: &KvTestbed) -> anyhow::Result<NodeId> {
-    // A third of the 128 shards is at least 42. Each suite has two kinds.
-    let is_even = |kind: &&KindShards| {
+    // A third of the 128 shards is at least 42. Each suite has at least two kinds.
+    let is_even = |kind: &KindShards| {
         kind.free == 0 && kind.hosts.iter().filter(|host| host.shards >= 42).count() == 3
     };
 
     let end = TokioClock.now() + TIMEOUT;
     let placement = || cluster.client().entities().placement();
-    while !placement().await.is_ok_and(|placed| placed.kinds.iter().filter(is_even).count() == 2) {
+    while !placement()
+        .await
+        .is_ok_and(|placed| placed.kinds.len() >= 2 && placed.kinds.iter().all(is_even))
+    {
         ensure!(TokioClock.now() < end, "the hosts did not share the shards in time");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

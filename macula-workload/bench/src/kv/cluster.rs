@@ -242,6 +242,12 @@ impl KvTestbed {
         self.voters.iter().map(|voter| voter.node)
     }
 
+    /// Returns the process ids of the running voters, and of the client.
+    pub(crate) fn process_ids(&self) -> impl Iterator<Item = u32> {
+        let voters = self.voters.iter().flat_map(|voter| &voter.process);
+        voters.map(Child::id).chain([std::process::id()])
+    }
+
     /// Returns the resident memory of the selected voters, in bytes.
     pub(crate) fn resident_bytes(&self, select: impl Fn(NodeId) -> bool) -> anyhow::Result<u64> {
         let processes =

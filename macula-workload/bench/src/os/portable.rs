@@ -1,17 +1,31 @@
-//! Memory and disks of a machine without proc(5).
+//! Processes and disks of a machine without proc(5).
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context as _;
-use sysinfo::{Disks, Pid, ProcessRefreshKind, ProcessesToUpdate, System};
+use sysinfo::{Disks, Pid, Process, ProcessRefreshKind, ProcessesToUpdate, System};
 
 pub(crate) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {
+    inspect(process, Process::memory)
+}
+
+pub(crate) fn cpu_time_of(process: u32) -> anyhow::Result<Duration> {
+    inspect(process, Process::accumulated_cpu_time).map(Duration::from_millis)
+}
+
+/// Returns the number of bytes that a process has written to disks.
+pub(crate) fn written_bytes_of(process: u32) -> anyhow::Result<u64> {
+    inspect(process, |found| found.disk_usage().total_written_bytes)
+}
+
+fn inspect(process: u32, read: fn(&Process) -> u64) -> anyhow::Result<u64> {
     let mut system = System::new()?;
     let id = Pid::from_u32(process);
-    let memory = ProcessRefreshKind::nothing().with_memory();
-    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[id]), false, memory);
+    let figures = ProcessRefreshKind::nothing().with_memory().with_cpu().with_disk_usage();
+    system.refresh_processes_specifics(ProcessesToUpdate::Some(&[id]), false, figures);
     let found = system.process(id).with_context(|| format!("cannot inspect process {process}"))?;
-    Ok(found.memory())
+    Ok(read(found))
 }
 
 /// Returns the type and the device of the file system with a canonical path.

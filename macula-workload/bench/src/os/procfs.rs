@@ -1,6 +1,7 @@
-//! Memory and disks of a machine with Linux, from proc(5).
+//! Processes and disks of a machine with Linux, from proc(5).
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 
@@ -10,6 +11,28 @@ pub(crate) fn resident_bytes_of(process: u32) -> anyhow::Result<u64> {
     let pages =
         statm.split_whitespace().nth(1).with_context(|| format!("unexpected format of {path}"))?;
     Ok(pages.parse::<u64>()? * u64::try_from(rustix::param::page_size())?)
+}
+
+/// Returns the CPU time of the running threads of a process. The time of the whole process has steps of 10 ms.
+pub(crate) fn cpu_time_of(process: u32) -> anyhow::Result<Duration> {
+    let path = format!("/proc/{process}/task");
+    let mut time = Duration::ZERO;
+    for thread in std::fs::read_dir(&path).with_context(|| format!("cannot read {path}"))? {
+        // The thread may have ended meanwhile.
+        let Ok(fields) = std::fs::read_to_string(thread?.path().join("schedstat")) else {
+            continue;
+        };
+        time += Duration::from_nanos(fields.split(' ').next().unwrap_or_default().parse()?);
+    }
+    Ok(time)
+}
+
+/// Returns the number of bytes that a process has written to disks, in whole pages.
+pub(crate) fn written_bytes_of(process: u32) -> anyhow::Result<u64> {
+    let path = format!("/proc/{process}/io");
+    let fields = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+    let written = fields.lines().find_map(|line| line.strip_prefix("write_bytes: "));
+    Ok(written.with_context(|| format!("unexpected format of {path}"))?.parse()?)
 }
 
 /// Returns the type and the device of the file system with a canonical path.

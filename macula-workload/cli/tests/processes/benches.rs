@@ -219,6 +219,10 @@ fn bench_entities_reports_all_figures() {
         &run_json(&[&arguments[..], &["--large"]].concat()),
         &["first_request_1m", "write_1024_1m", "takeover_1m"],
     );
+    has_figures(
+        &run_json(&[&arguments[..], &["--costs"]].concat()),
+        &["append_cpu", "append_written", "last_50_cpu", "takeover_time", "read_field_cpu"],
+    );
 }
 
 #[needs(slow_tier, disk)]

@@ -28,12 +28,19 @@ pub enum Feature {
     KvFastTransfer = 2,
     /// The writes of a batch share one entry of the Raft log. From the first such entry on, earlier releases cannot vote.
     KvSharedEntries = 3,
+    /// A commit of entities may replace or delete more than 4 MiB. Earlier releases cannot read a log with such a commit.
+    KvLargeCommits = 4,
 }
 
 impl Feature {
     /// All features of this release.
-    pub const ALL: &[Self] =
-        &[Self::KvBatches, Self::KvForwarding, Self::KvFastTransfer, Self::KvSharedEntries];
+    pub const ALL: &[Self] = &[
+        Self::KvBatches,
+        Self::KvForwarding,
+        Self::KvFastTransfer,
+        Self::KvSharedEntries,
+        Self::KvLargeCommits,
+    ];
 
     /// Returns the name in the configuration and in `macula status`.
     #[must_use]
@@ -43,6 +50,7 @@ impl Feature {
             Self::KvForwarding => "kv-forwarding",
             Self::KvFastTransfer => "kv-fast-transfer",
             Self::KvSharedEntries => "kv-shared-entries",
+            Self::KvLargeCommits => "kv-large-commits",
         }
     }
 

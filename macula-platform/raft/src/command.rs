@@ -9,6 +9,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Key of the map that holds an extended command.
 const EXTENDED_KEY: &str = "extended";
 
+/// Key of the map that holds a command with the prefix [`Command::EXTENDED_V2`].
+const EXTENDED_V2_KEY: &str = "extended2";
+
 /// Command of an entry: bytes that the state machine decodes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Command(pub Bytes);
@@ -19,6 +22,9 @@ impl Command {
     /// An earlier release would skip the command, and continue with a wrong state. So the command is encoded as a map, and
     /// such a release refuses the whole request or file.
     pub const EXTENDED: &[u8] = &[0xc1, 1];
+
+    /// Prefix of the commands that releases up to 0.3.0 cannot apply. Release 0.3.0 refuses the key of their map.
+    pub const EXTENDED_V2: &[u8] = &[0xc1, 2];
 }
 
 impl Debug for Command {
@@ -31,6 +37,8 @@ impl Serialize for Command {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         if self.0.starts_with(Self::EXTENDED) {
             serializer.collect_map([(EXTENDED_KEY, &self.0)])
+        } else if self.0.starts_with(Self::EXTENDED_V2) {
+            serializer.collect_map([(EXTENDED_V2_KEY, &self.0)])
         } else {
             self.0.serialize(serializer)
         }
@@ -58,7 +66,7 @@ impl<'de> Visitor<'de> for CommandVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Bytes, A::Error> {
         match map.next_entry()? {
-            Some((EXTENDED_KEY, command)) => Ok(command),
+            Some((EXTENDED_KEY | EXTENDED_V2_KEY, command)) => Ok(command),
             _ => Err(Error::custom("the command is of a later release")),
         }
     }
@@ -79,5 +87,13 @@ mod tests {
             assert_eq!(decode::<Bytes>(&encoded).is_err(), is_refused);
             assert_eq!(decode(&encoded), Ok(command));
         }
+    }
+
+    #[test]
+    fn second_extended_form_has_a_key_of_its_own() {
+        let command = Command(Bytes::from_static(Command::EXTENDED_V2));
+        let encoded = encode(&command).unwrap();
+        assert_eq!(encoded, b"\x81\xa9extended2\xc4\x02\xc1\x02"[..]);
+        assert_eq!(decode(&encoded), Ok(command));
     }
 }

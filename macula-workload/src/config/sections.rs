@@ -174,8 +174,9 @@ macula_core::settings! {
         /// `transport.keep_alive` and `idle_timeout`, of `pool.lifetime` and of `dht.provider_ttl_max`. Set it on all
         /// nodes of the mesh.
         pub metered: bool = false, false..=true;
-        /// Features that this node neither announces nor uses: "kv-batches", "kv-forwarding", "kv-fast-transfer", "kv-shared-entries".
-        /// A feature of the store begins by itself once all voters announce it. `macula status` shows the state of each.
+        /// Features that this node neither announces nor uses: "kv-batches", "kv-forwarding", "kv-fast-transfer", "kv-shared-entries",
+        /// "kv-large-commits". A feature of the store begins by itself once all voters announce it. `macula status` shows the
+        /// state of each.
         pub held_features: Vec<Feature> = Vec::new();
     }
 }

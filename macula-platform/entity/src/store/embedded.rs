@@ -7,9 +7,9 @@ use macula_platform_store::kv::command::{
     Compare, KeyValue, KvRejection, Txn, TxnCondition, TxnOp,
 };
 use macula_platform_store::kv::limits::{
-    HOSTED_ROWS, OPS_MAX, RESTORING, ROW_DELETION, ROW_FENCES,
+    FOUND_LEN_MAX, HOSTED_ROWS, OPS_MAX, RESTORING, ROW_DELETION, ROW_FENCES,
 };
-use macula_platform_store::kv::{self, Consistency, Kv};
+use macula_platform_store::kv::{self, Consistency, Kv, StoreClientInternals as _};
 
 use super::{EntityStore, RowPage, StoreCommit, StoreFuture, last_rows};
 use crate::error::EntityStoreError;
@@ -45,6 +45,15 @@ impl From<kv::Error> for EntityStoreError {
     fn from(error: kv::Error) -> Self {
         match error {
             kv::Error::Refused(full @ KvRejection::Full { .. }) => Self::Full(full.to_string()),
+            // As with a full store, nothing was written, and a smaller commit may succeed.
+            kv::Error::Refused(KvRejection::TooLong { len, max, .. })
+                if max == FOUND_LEN_MAX as u64 =>
+            {
+                Self::Full(format!(
+                    "the commit replaces {len} bytes, and more than {max} need the feature `kv-large-commits`: \
+                     `macula status` on a voter shows the nodes that lack it"
+                ))
+            }
             error => Self::Failed(error.to_string()),
         }
     }
@@ -112,8 +121,8 @@ impl EntityStore for EmbeddedStore {
         });
         let txn = Txn { conditions: conditions.collect(), then: then.collect(), ..Txn::default() };
         Box::pin(async move {
-            let done = self.0.txn(txn).await?;
-            if done.held { Ok(()) } else { Err(EntityStoreError::Fenced) }
+            let held = self.0.blind_txn(txn).await?;
+            if held { Ok(()) } else { Err(EntityStoreError::Fenced) }
         })
     }
 }

@@ -279,6 +279,17 @@ impl Kv {
         })
     }
 
+    /// Applies a command whose result needs no values.
+    fn apply_blind(&self, command: Command) -> BoxFuture<'_, Result<KvCommandResult, Error>> {
+        Box::pin(async move {
+            validate::command(&command)?;
+            let request = |header: SessionHeader| {
+                KvRequest::Apply(Apply::blind(header.with(command.clone())))
+            };
+            self.apply_in_session(values_len(&command), request).await
+        })
+    }
+
     /// Applies a put that [fits](CompactPut::fits) the compact form.
     async fn put_compact(&self, key: &[u8], value: &[u8]) -> Result<Revision, Error> {
         let result =

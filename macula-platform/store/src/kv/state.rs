@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - The state follows from the log alone, so a command has the same result at all voters, of all releases.
+//! - The state follows from the log alone, so a command has the same result at all voters, of all releases. Only the
+//!   values in the result of a blind transaction differ, which no client reads.
 //! - Each command has a position of its own, which is the revision of its changes, or the id of the lease that it grants.
 //! - A command is checked before its first change, so a refused one changes no key and no lease.
 //! - `events` has all changes after the revision `compacted`, in order.

@@ -3,6 +3,7 @@
 mod availability;
 mod backups;
 mod batches;
+mod blind;
 mod candidates;
 mod changing;
 mod clients;

@@ -192,6 +192,9 @@ pub(super) struct Apply {
     /// True if no other node may put keys on the granted lease. Voters of releases up to 0.2.0 ignore this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_private: bool,
+    /// True if the client needs none of the values that its transaction finds. Voters of releases up to 0.3.0 ignore this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_blind: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     group: Option<MemberId>,
 }
@@ -214,6 +217,10 @@ impl Apply {
             is_private: lease == LeaseUse::Subsystem,
             ..request.into()
         }
+    }
+
+    pub(super) fn blind(request: KvSessionRequest) -> Self {
+        Self { is_blind: true, ..request.into() }
     }
 
     pub(super) const fn lease_use(&self) -> LeaseUse {
@@ -247,6 +254,7 @@ impl From<KvSessionRequest> for Apply {
             command,
             is_for_key: false,
             is_private: false,
+            is_blind: false,
             group: None,
         }
     }

@@ -41,8 +41,8 @@ fn status_shows_feature_that_a_voter_holds_back() {
     let a = Running::start_with(&folders, "a", a, &["node.held_features=kv-batches"]);
     let b = Running::start_with(&folders, "b", b, &[&format!("mesh.seeds={}", a.address)]);
     until_done(&folders, "b", &["kv", "put", "key", "1"]);
-    until_features(&folders, "a", &["held", "active", "active", "active"]);
-    until_features(&folders, "b", &["waiting", "active", "active", "active"]);
+    until_features(&folders, "a", &["held", "active", "active", "active", "active"]);
+    until_features(&folders, "b", &["waiting", "active", "active", "active", "active"]);
     let shown = until_done(&folders, "b", &["status"]);
     assert!(shown.contains("kv-batches (waits for a), kv-forwarding"), "{shown}");
     let config = folders.configuration("a");
@@ -116,18 +116,22 @@ impl MixedCluster<'_> {
         self.replace(1, true);
         // The new leader fails, and only old voters remain.
         self.replace(2, false);
-        until_features(self.folders, "client", &["waiting"]);
+        until_features(self.folders, "client", &["waiting"; 2]);
         self.replace(1, false);
         // The old leader fails, and only new voters remain.
         self.transfer(0);
         self.replace(0, false);
-        until_features(self.folders, "client", &["active", "active", "active", "waiting"]);
+        until_features(
+            self.folders,
+            "client",
+            &["active", "active", "active", "waiting", "active"],
+        );
         // One voter is rolled back.
         self.replace(1, true);
         self.transfer(1);
         self.keeps_way_back = false;
         (0..3).for_each(|number| self.replace(number, false));
-        until_features(self.folders, "client", &["active"; 4]);
+        until_features(self.folders, "client", &["active"; 5]);
         until("a shared entry", || {
             let status = ask(self.folders, "client", &["raft", "status"]);
             status["revision"].as_u64() > status["applied"].as_u64().map(|applied| applied + 10)

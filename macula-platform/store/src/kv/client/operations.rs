@@ -395,6 +395,16 @@ pub trait StoreClientInternals {
         ttl: Duration,
     ) -> impl Future<Output = Result<LeaseGrant, Error>> + Send;
 
+    /// Applies a *blind* transaction, and returns whether its conditions held.
+    ///
+    /// If the transaction changes reserved keys, the voters neither return nor keep the values that it replaces. With the
+    /// feature `kv-large-commits`, those values may have any size.
+    ///
+    /// # Errors
+    ///
+    /// As [`Kv::txn`].
+    fn blind_txn(&self, txn: Txn) -> impl Future<Output = Result<bool, Error>> + Send;
+
     /// Returns the id of the cluster that requests go to, in a form that is stored. A recovery changes the id.
     #[must_use]
     fn cluster_id(&self) -> Option<String>;
@@ -408,6 +418,11 @@ impl StoreClientInternals for Kv {
         self.grant_lease(ttl, LeaseUse::Subsystem).await
     }
 
+    async fn blind_txn(&self, txn: Txn) -> Result<bool, Error> {
+        let result = self.apply_blind(Command::Txn(txn)).await?;
+        expected!(result, KvCommandResult::Done { held, .. } => held)
+    }
+
     fn cluster_id(&self) -> Option<String> {
         let cluster = self.inner.router.voters.cluster()?;
         Some(format!("{}/{:x}", cluster.node().ok()?, cluster.incarnation()))
@@ -417,7 +432,7 @@ impl StoreClientInternals for Kv {
         let voters = &self.inner.router.voters;
 
         // Only a member knows the learners, and whether voters that are down still count.
-        if feature == Feature::KvSharedEntries
+        if matches!(feature, Feature::KvSharedEntries | Feature::KvLargeCommits)
             && let Some(local) = &voters.parts.local
             && let Some(member) = local.0.slot.member()
             && member.is_in_group()

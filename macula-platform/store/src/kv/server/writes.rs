@@ -15,7 +15,7 @@ use super::shares::CapacityInUse;
 use super::{KvMember, StoreServer, permissions, rate_limited, volumes};
 use crate::kv::command::{Command, KvRejection, KvSessionRequest, Txn};
 use crate::kv::compact_put::CompactPut;
-use crate::kv::state::log_entry::{LoggedCommand, shared_entry};
+use crate::kv::state::log_entry::{LoggedCommand, large_entry, shared_entry};
 use crate::kv::state::quota::WriteLoad;
 use crate::kv::validate::{self, size};
 use crate::kv::wire::{self, Apply, KvErrorResponse, KvResponse};
@@ -59,6 +59,7 @@ impl StoreServer {
         member.may_propose(QUORUM_SILENCE_MAX)?;
 
         let lease_use = apply.lease_use();
+        let is_blind = apply.is_blind;
         let request = KvSessionRequest::from(apply);
         if request.command == Command::Open && caller.node() != self.0.node {
             self.0
@@ -79,9 +80,22 @@ impl StoreServer {
         let mut admission =
             self.admission(member, caller, body_len(&request).map_err(unreadable)?)?;
         admission.admit(&request.command).await?;
-        let entry = wire::write(&LoggedCommand::new(request, caller.node(), lease_use))
-            .map_err(unreadable)?;
+
+        let is_large = is_blind && self.takes_large_entry(member, &request.command);
+        let mut logged = LoggedCommand::new(request, caller.node(), lease_use);
+        logged.is_blind = is_blind;
+        let encoded = wire::write(&logged).map_err(unreadable)?;
+        drop(logged);
+        let entry = if is_large { large_entry(&encoded) } else { encoded };
         Ok(commit(member, vec![entry]).await.pop().unwrap_or(KvResponse::Deferred))
+    }
+
+    /// Returns true if a blind command gets a [`large_entry`]. Earlier releases cannot read a log with such an entry, so
+    /// only a command that would be refused otherwise gets one.
+    fn takes_large_entry(&self, member: &KvMember, command: &Command) -> bool {
+        let Command::Txn(txn) = command else { return false };
+        let exceeds_limit = member.state().check_found_len(&txn.then).is_err();
+        exceeds_limit && self.rollout(member, Feature::KvLargeCommits) == Rollout::Active
     }
 
     /// Applies the encoded commands of a batch. Each has its own revision, and its own response.
@@ -129,8 +143,11 @@ impl StoreServer {
         let members = member.members();
         let call = &self.0.call;
         // A member that has left the mesh may return with an earlier release, as long as that can follow the log.
-        let assumed =
-            if member.state().has_shared_entries() { FeatureSet::ALL } else { FeatureSet::NONE };
+        let assumed = if member.state().has_shared_entries() {
+            FeatureSet::ALL.without(&[Feature::KvLargeCommits])
+        } else {
+            FeatureSet::NONE
+        };
         let nodes = members.voters.union(&members.learners).filter_map(|member| member.node().ok());
         let announced = nodes.map(|node| (node, call.features_of(node).unwrap_or(assumed)));
         feature.rollout(call.features_of(self.0.node).unwrap_or_default(), announced)

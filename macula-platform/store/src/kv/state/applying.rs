@@ -9,8 +9,8 @@ use macula_platform_raft::ReplicatedState;
 use macula_platform_raft::bootstrap::Beginning;
 
 use super::item::{ItemView, StoredItem};
-use super::log_entry::{LoggedCommand, shared_commands};
-use super::results::{StoredResult, TxnOutcome, encode};
+use super::log_entry::{LoggedCommand, large_command, shared_commands};
+use super::results::{FoundValues, StoredResult, TxnOutcome, encode};
 use super::sessions::DuplicateCheck;
 use super::{Lease, State, StoredCheckpoint, snapshot};
 use crate::kv::command::{
@@ -141,7 +141,8 @@ impl State {
     /// Applies the command of an entry that has only one.
     fn apply_single(&mut self, index: u64, command: &[u8], on_result: OnResult<'_>) {
         self.index = index + self.offset;
-        let logged: LoggedCommand = match decode(command) {
+        let large = large_command(command);
+        let logged: LoggedCommand = match decode(large.unwrap_or(command)) {
             Ok(logged) => logged,
             Err(error) => return on_result(&KvRejection::Unreadable(error.to_string()).into()),
         };
@@ -151,8 +152,13 @@ impl State {
         }
 
         let LoggedCommand { is_for_key, is_private, .. } = logged;
+        let values = match large {
+            Some(_) => FoundValues::Ignored,
+            None if logged.is_blind => FoundValues::Counted,
+            None => FoundValues::Returned,
+        };
         let (request, node) = logged.into();
-        self.command(&request, node, on_result);
+        self.command(&request, node, values, on_result);
 
         // The id of a lease is the position of its grant.
         if (is_for_key || is_private)
@@ -195,13 +201,14 @@ impl State {
         &mut self,
         request: &KvSessionRequest,
         node: Option<RawNodeId>,
+        values: FoundValues,
         on_result: OnResult<'_>,
     ) {
         let index = self.index;
         let opens = request.command == Command::Open;
         self.once(SessionHeader::of(request), opens, on_result, |state| {
             let result = match &request.command {
-                Command::Txn(txn) => return state.txn(txn),
+                Command::Txn(txn) => return state.txn(txn, values),
                 Command::Open => KvCommandResult::Opened { at: index },
                 Command::Grant { ttl_ms } => state.grant(index, *ttl_ms, node)?,
                 Command::Revoke { lease } => state.revoke(*lease)?,
@@ -246,11 +253,14 @@ impl State {
         }
     }
 
-    fn txn(&mut self, txn: &Txn) -> Result<StoredResult, KvRejection> {
+    fn txn(&mut self, txn: &Txn, values: FoundValues) -> Result<StoredResult, KvRejection> {
         let Txn { conditions, then, otherwise } = txn;
         validate::txn(txn)?;
         let held = conditions.iter().all(|condition| self.holds(condition));
         let ops = if held { then } else { otherwise };
+        if values != FoundValues::Ignored {
+            self.check_found_len(ops)?;
+        }
         self.check(ops)?;
 
         // Nothing fails from here on, so the transaction is atomic.
@@ -262,7 +272,11 @@ impl State {
         let found = found.collect();
 
         self.forget_events();
-        Ok(StoredResult::done(held, found, self.revision))
+        Ok(match values {
+            FoundValues::Returned => StoredResult::done(held, found, self.revision),
+            FoundValues::Counted => StoredResult::blind(held, found, self.revision),
+            FoundValues::Ignored => StoredResult::done(held, Vec::new(), self.revision),
+        })
     }
 
     fn holds(&self, TxnCondition { key, holds }: &TxnCondition) -> bool {
@@ -276,14 +290,18 @@ impl State {
         }
     }
 
-    /// Checks the limits for the operations of a transaction.
-    fn check(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
+    /// Checks the size of the values that operations find.
+    pub(in crate::kv) fn check_found_len(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
         // Keys with packed values alone cannot reach the limit.
         if ops.iter().any(|op| self.items.has_long_value(op.key())) {
             let found = ops.iter().map(|op| self.items.len_of(op.key()));
             validate::check_len("answer", found.sum(), FOUND_LEN_MAX)?;
         }
+        Ok(())
+    }
 
+    /// Checks the other limits for the operations of a transaction.
+    fn check(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
         for op in ops.iter().filter(|op| op.key().starts_with(CLAIMS.as_bytes())) {
             validate::claim(op, self.items.view(op.key()).and_then(|item| item.lease))?;
         }

@@ -35,6 +35,17 @@ pub(super) fn shared_commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
     Some(commands)
 }
 
+/// Returns the entry for an encoded blind transaction whose earlier values have no limit. Needs the feature
+/// `kv-large-commits` on all members.
+pub(in crate::kv) fn large_entry(command: &[u8]) -> Bytes {
+    [types::Command::EXTENDED_V2, command].concat().into()
+}
+
+/// Returns the command of a [`large_entry`]; `None` for any other entry.
+pub(super) fn large_command(entry: &[u8]) -> Option<&[u8]> {
+    entry.strip_prefix(types::Command::EXTENDED_V2)
+}
+
 /// Command of a log entry, with the node that has sent it.
 ///
 /// Early builds of 0.1.0 write entries without the node, and ignore it when they read them. So the node must
@@ -58,6 +69,10 @@ pub(in crate::kv) struct LoggedCommand {
     /// Step of a purge. No result depends on it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::kv) purge: Option<PurgeStep>,
+    /// True if the client needs none of the values that its transaction finds. Releases up to 0.3.0 ignore this, so only
+    /// those values in the result depend on it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(in crate::kv) is_blind: bool,
 }
 
 impl LoggedCommand {
@@ -76,6 +91,7 @@ impl LoggedCommand {
             is_for_key,
             is_private,
             purge: None,
+            is_blind: false,
         }
     }
 }

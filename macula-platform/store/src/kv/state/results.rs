@@ -5,7 +5,21 @@ use macula_core::wire::{self, body_len};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::item::StoredItem;
-use crate::kv::command::{KvCommandResult, KvRejection, Revision};
+use crate::kv::command::{KeyValue, KvCommandResult, KvRejection, Revision};
+
+/// Number of bytes by which the head of the longest MessagePack binary exceeds that of an empty one.
+const BINARY_HEAD_GROWTH_LEN: usize = 3;
+
+/// Treatment of the values that the operations of a transaction find.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FoundValues {
+    /// The result has the values.
+    Returned,
+    /// The result lacks the values. Their length still counts for all limits, as at voters of earlier releases.
+    Counted,
+    /// The result lacks the values, and no limit counts them.
+    Ignored,
+}
 
 /// Result of a command. Snapshots have it as an encoded [`KvCommandResult`].
 #[derive(Debug, Clone, Eq, Serialize, Deserialize)]
@@ -14,6 +28,12 @@ pub(super) enum StoredResult {
     Encoded(Bytes),
     /// Result of a transaction, and the length of its encoding.
     Txn(TxnOutcome, usize),
+    /// Result of a transaction without the values that it has found, and the length of an encoding with them.
+    Blind {
+        held: bool,
+        revision: Revision,
+        len: usize,
+    },
 }
 
 /// Form of [`KvCommandResult::Done`] that shares its values with the state, and has the same encoding.
@@ -46,25 +66,62 @@ impl StoredResult {
         if overhead_len > len { Self::Encoded(encode(&outcome)) } else { Self::Txn(outcome, len) }
     }
 
+    /// Returns a result that has the [length](Self::len) of [`done`](Self::done), and none of its values.
+    pub(super) fn blind(held: bool, found: Vec<Option<StoredItem>>, revision: Revision) -> Self {
+        if found.iter().all(Option::is_none) {
+            return Self::done(held, found, revision);
+        }
+        let len = body_len(&TxnOutcome::Done { held, found, revision }).unwrap_or(0);
+        Self::Blind { held, revision, len }
+    }
+
     /// Returns the length of the encoding, by which voters of all releases evict sessions.
     pub(super) const fn len(&self) -> usize {
         match self {
             Self::Encoded(encoded) => encoded.len(),
-            Self::Txn(_, len) => *len,
+            Self::Txn(_, len) | Self::Blind { len, .. } => *len,
         }
     }
 
+    /// Encodes the result for a client.
     pub(super) fn encode(&self) -> Bytes {
         match self {
             Self::Encoded(encoded) => encoded.clone(),
             Self::Txn(outcome, _) => encode(outcome),
+            Self::Blind { held, revision, .. } => {
+                encode(&TxnOutcome::Done { held: *held, found: Vec::new(), revision: *revision })
+            }
+        }
+    }
+
+    /// Encodes the result with exactly its [length](Self::len), so that a voter that restores it evicts the same sessions.
+    pub(super) fn encode_for_snapshot(&self) -> Bytes {
+        match *self {
+            Self::Blind { held, revision, len } => encode_padded(held, revision, len),
+            Self::Encoded(_) | Self::Txn(..) => self.encode(),
         }
     }
 }
 
+/// Encodes a result whose only value consists of zeros. `len` is the length of a result with at least one value.
+fn encode_padded(held: bool, revision: Revision, len: usize) -> Bytes {
+    let padded = |value_len: usize, absent_count: usize| {
+        let value = Bytes::from(vec![0_u8; value_len]);
+        let mut found = vec![None; absent_count];
+        found.push(Some(KeyValue { value, created: 0, modified: 0, version: 0, lease: None }));
+        KvCommandResult::Done { held, found, revision }
+    };
+    let missing_len =
+        |value_len| len.saturating_sub(body_len(&padded(value_len, 0)).unwrap_or(len));
+
+    // The head of the value grows in steps, so absent keys fill the last bytes. Each takes one.
+    let value_len = missing_len(0).saturating_sub(BINARY_HEAD_GROWTH_LEN);
+    encode(&padded(value_len, missing_len(value_len)))
+}
+
 impl PartialEq for StoredResult {
     fn eq(&self, other: &Self) -> bool {
-        self.encode() == other.encode()
+        self.encode_for_snapshot() == other.encode_for_snapshot()
     }
 }
 
@@ -76,7 +133,7 @@ impl From<Bytes> for StoredResult {
 
 impl From<StoredResult> for Bytes {
     fn from(result: StoredResult) -> Self {
-        result.encode()
+        result.encode_for_snapshot()
     }
 }
 

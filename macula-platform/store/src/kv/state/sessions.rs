@@ -193,7 +193,10 @@ fn has_data(result: &StoredResult) -> bool {
 impl ReplicatedSession {
     /// Returns a copy whose results are encoded.
     fn encoded(&self) -> Self {
-        let results = self.results.iter().map(|(serial, result)| (*serial, result.encode().into()));
+        let results = self
+            .results
+            .iter()
+            .map(|(serial, result)| (*serial, result.encode_for_snapshot().into()));
         Self { results: results.collect(), ..*self }
     }
 

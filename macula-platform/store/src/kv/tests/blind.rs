@@ -1,0 +1,95 @@
+//! Blind transactions: their results have no values, and voters of all releases reach the same state.
+
+use bytes::Bytes;
+use macula_core::features::{Feature, FeatureSet};
+use macula_core::wire::{decode, encode};
+use macula_platform_raft::ReplicatedState as _;
+use macula_platform_raft::harness::until;
+use macula_platform_storage::harness::node;
+
+use super::scripted::single;
+use crate::kv::command::{Command, KvCommandResult, KvRejection, KvSessionRequest, Txn, TxnOp};
+use crate::kv::limits::{HOSTED_ROWS, VALUE_LEN_MAX};
+use crate::kv::state::State;
+use crate::kv::state::log_entry::LoggedCommand;
+use crate::kv::wire::LeaseUse;
+use crate::kv::{Error, StoreClientInternals as _};
+
+fn row(number: usize) -> Bytes {
+    format!("{HOSTED_ROWS}state/cart/{number}").into()
+}
+
+fn put(number: usize, value: Vec<u8>) -> Txn {
+    let then = vec![TxnOp::Put { key: row(number), value: value.into(), lease: None }];
+    Txn { then, ..Txn::default() }
+}
+
+fn delete(count: usize) -> Txn {
+    Txn { then: (0..count).map(row).map(TxnOp::Delete).collect(), ..Txn::default() }
+}
+
+fn entry(serial: u64, command: Command, is_blind: bool) -> Bytes {
+    let request = KvSessionRequest { session: 7, opened: 1, serial, done_below: serial, command };
+    let mut logged = LoggedCommand::new(request, node(1), LeaseUse::Program);
+    logged.is_blind = is_blind;
+    encode(&logged).unwrap()
+}
+
+#[test]
+fn blind_result_has_no_values_and_counts_as_at_earlier_releases() {
+    // The head of a value grows at 256 and at 65,536 bytes.
+    for len in (0..6).chain(253..262).chain(65_533..65_542) {
+        let mut new = State::default();
+        new.apply(1, &entry(1, Command::Open, false));
+        new.apply(2, &entry(2, Command::Txn(put(0, vec![1; len])), false));
+        let mut old = new.clone();
+
+        let blind = entry(3, Command::Txn(delete(1)), true);
+        let done = KvCommandResult::Done { held: true, found: Vec::new(), revision: 3 };
+        assert_eq!(decode(&new.apply(3, &blind)), Ok(done));
+        // Earlier releases skip the field that they do not know.
+        old.apply(3, &encode(&decode::<KvSessionRequest>(&blind).unwrap()).unwrap());
+
+        let mut restored = State::restore(&mut new.chunks()).unwrap();
+        assert_eq!(restored, new);
+        assert_eq!(restored.len_hint(), old.len_hint(), "value of {len} bytes");
+        let retried: KvCommandResult = decode(&restored.apply(4, &blind)).unwrap();
+        assert!(matches!(retried, KvCommandResult::Done { held: true, revision: 3, .. }));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn blind_deletion_leaves_no_value_in_its_session() {
+    let (world, _) = single().await;
+    let kv = world.client_at(1, true);
+    assert_eq!(kv.blind_txn(put(0, b"secret".to_vec())).await, Ok(true));
+    assert_eq!(kv.blind_txn(delete(1)).await, Ok(true));
+    let member = &world.group.members[&1];
+    until(|| member.state().item(&row(0)).is_none()).await;
+
+    let snapshot: Vec<u8> = member.state().chunks().flatten().collect();
+    let copies = snapshot.windows(6).filter(|bytes| *bytes == b"secret").count();
+    assert_eq!(copies, 1, "only the history may have the value");
+}
+
+#[tokio::test(start_paused = true)]
+async fn blind_deletion_has_no_limit_once_all_members_have_the_feature() {
+    let (mut world, _) = single().await;
+    let kv = world.client_at(1, true);
+    world.start(2).await.unwrap();
+    kv.operator().add_learner(node(2)).await.unwrap();
+    for number in 0..4 {
+        kv.blind_txn(put(number, vec![1; VALUE_LEN_MAX])).await.unwrap();
+    }
+
+    let earlier = FeatureSet::ALL.without(&[Feature::KvLargeCommits]);
+    world.group.wires.features.lock().insert(node(2), earlier);
+    let refused = kv.blind_txn(delete(4)).await;
+    assert!(matches!(refused, Err(Error::Refused(KvRejection::TooLong { .. }))), "{refused:?}");
+
+    world.group.wires.features.lock().remove(&node(2));
+    assert_eq!(kv.blind_txn(delete(4)).await, Ok(true));
+    let members = &world.group.members;
+    until(|| *members[&2].state() == *members[&1].state()).await;
+    assert_eq!(kv.get(row(3)).await, Ok(None));
+}

@@ -2,6 +2,8 @@
 //!
 //! `MACULA_OLD=FILE cargo test -p macula --test processes upgrade` needs the command of an earlier release.
 
+mod collections;
+
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 

@@ -2,6 +2,7 @@
 
 mod background;
 mod commits;
+mod deletions;
 mod deploys;
 mod driver;
 mod large_mesh;

@@ -104,7 +104,7 @@ pub(super) fn refusal(address: &EntityAddress) -> Error {
 pub(super) fn step(address: &EntityAddress, activation: &mut Activation, wall_ms: u64) -> bool {
     let has_progressed = ask_queue(address, activation, wall_ms)
         || drop_message(activation)
-        || end_phase(activation, wall_ms);
+        || end_phase(address, activation, wall_ms);
     activation.pending.is_erasure |= has_progressed;
     has_progressed
 }
@@ -141,10 +141,12 @@ fn drop_message(activation: &mut Activation) -> bool {
 }
 
 /// Opens a closed entity, or ends the wait for receipts, once the inbox has no message from before.
-fn end_phase(activation: &mut Activation, wall_ms: u64) -> bool {
+fn end_phase(address: &EntityAddress, activation: &mut Activation, wall_ms: u64) -> bool {
     let Some(due_ms) = activation.record().deletion_due_ms() else { return false };
     let inbox = &activation.inbox;
-    let is_read = inbox.first().is_none() && !inbox.may_have_message_before(due_ms);
+    let is_read = inbox.first().is_none()
+        && !inbox.may_have_message_before(due_ms)
+        && !activation.pending.receivers.contains(address);
     // With no commit in flight, the next one to succeed has the opening. `releasable` relies on that.
     if due_ms > wall_ms || !is_read || activation.committing.is_some() {
         return false;
@@ -157,6 +159,18 @@ fn end_phase(activation: &mut Activation, wall_ms: u64) -> bool {
         record.abandon_receipts();
     }
     true
+}
+
+/// Makes a closed entity read its inbox again, if a commit has stored a message from the entity to itself.
+pub(super) fn note_commit(
+    address: &EntityAddress,
+    activation: &mut Activation,
+    receivers: &[EntityAddress],
+) {
+    if activation.record().is_closed() && receivers.contains(address) {
+        activation.inbox.reset_times();
+        activation.inbox.note_unread();
+    }
 }
 
 /// Takes the replies of a commit that has succeeded, and returns those that may leave now.

@@ -443,6 +443,7 @@ impl ShardHost {
                 if let Some(pass) = &mut activation.upkeep {
                     pass.note_commit();
                 }
+                deletion::note_commit(address, activation, &changes.receivers);
                 if !changes.background.is_empty() {
                     host.clear_problem(address, activation);
                 }

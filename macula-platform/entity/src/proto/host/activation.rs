@@ -108,6 +108,8 @@ pub(super) struct EntityChanges {
     /// True if a turn has made the entity grow.
     pub(super) adds_data: bool,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
+    /// Number of the rows that the upkeep has added.
+    pub(super) upkeep_rows: usize,
     /// Number of rows that one turn can need for labels.
     label_rows: usize,
     /// True if a message was removed from the inbox.

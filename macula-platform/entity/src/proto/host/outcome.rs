@@ -491,6 +491,12 @@ impl ShardHost {
         let Some(activation) = self.activations.current(id) else { return };
         let mut failures = activation.record().failures.clone();
 
+        let has_upkeep =
+            activation.committing.as_ref().is_some_and(|changes| changes.upkeep_rows > 0);
+        if has_upkeep && matches!(error, EntityStoreError::Full(_)) {
+            self.problems.note_refused_upkeep(now, &id.address);
+        }
+
         let first =
             activation.committing.as_ref().and_then(|changes| changes.background.first().cloned());
         if let Some(HandledWork { work, attempt }) = first {

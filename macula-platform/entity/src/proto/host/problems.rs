@@ -19,6 +19,8 @@ pub(super) struct EntityProblems {
     /// Failures of entities whose commit has failed. The next activation continues their back-off.
     unstored: BTreeMap<EntityAddress, UnstoredFailures>,
     unstored_max: usize,
+    /// Times at which the store has refused commits of the upkeep.
+    refused_upkeep: BTreeMap<EntityAddress, Instant>,
 }
 
 #[derive(Debug)]
@@ -35,7 +37,12 @@ struct UnstoredFailures {
 
 impl EntityProblems {
     pub(super) const fn new(unstored_max: usize) -> Self {
-        Self { named: BTreeMap::new(), unstored: BTreeMap::new(), unstored_max }
+        Self {
+            named: BTreeMap::new(),
+            unstored: BTreeMap::new(),
+            unstored_max,
+            refused_upkeep: BTreeMap::new(),
+        }
     }
 
     /// Returns the last failure of an entity that is named.
@@ -78,8 +85,19 @@ impl EntityProblems {
         self.unstored.remove(address).map(|unstored| unstored.failures)
     }
 
+    pub(super) fn note_refused_upkeep(&mut self, now: Instant, address: &EntityAddress) {
+        if self.refused_upkeep.len() < PROBLEMS_MAX {
+            self.refused_upkeep.insert(address.clone(), now);
+        }
+    }
+
+    pub(super) fn has_refused_upkeep(&self, address: &EntityAddress) -> bool {
+        self.refused_upkeep.contains_key(address)
+    }
+
     /// Forgets old failures. An entity that `still_fails` stays named, however long its back-off is.
     pub(super) fn prune(&mut self, now: Instant, still_fails: impl Fn(&EntityAddress) -> bool) {
+        self.refused_upkeep.retain(|_, refused_at| now < *refused_at + PROBLEM_TTL);
         self.unstored.retain(|_, unstored| now < unstored.failed_at + PROBLEM_TTL);
         self.named.retain(|address, problem| {
             now < problem.failed_at + PROBLEM_TTL || still_fails(address)

@@ -13,7 +13,7 @@ use super::activation::{
     Activation, ActorPhase, CurrentTurn, HeldReply, LoadPhase, TurnSource, WaitingCall,
 };
 use super::messages::{ActivationId, Output, RangePurpose};
-use super::upkeep::{UpkeepPass, UpkeepTask};
+use super::upkeep::{SMALL_COMMIT_ROWS, UpkeepPass, UpkeepTask};
 use super::{ShardHost, Timer, deletion, overflow, reply_quota};
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
@@ -145,11 +145,16 @@ impl ShardHost {
                 }
             };
 
+            if self.problems.has_refused_upkeep(&id.address) {
+                pass.rows_max = SMALL_COMMIT_ROWS;
+            }
             while activation.pending.has_spare_row()
+                && activation.pending.upkeep_rows < pass.rows_max
                 && let Some((key, value)) = pass.poll_write()
             {
                 activation.reply_rows.note_write(&key, value.as_ref());
                 activation.pending.set_row(key, value);
+                activation.pending.upkeep_rows += 1;
                 activation.pending.frees_rows = true;
             }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use macula_core::wire::BodyError;
 
 use crate::address::EntityAddress;
-use crate::limits::{SESSION_TTL, millis};
+use crate::limits::{COMMIT_ROWS_MAX, SESSION_TTL, millis};
 use crate::rows::own::RowWrite;
 use crate::rows::record::EntityRecord;
 use crate::rows::record::inventory::{ALL_ENTRIES, JournalPhase};
@@ -21,6 +21,10 @@ use crate::store::RowPage;
 
 /// Time after which a failed read is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Number of rows in a commit after the store has refused a larger one. The embedded store may limit the bytes that a commit
+/// replaces, and this many of the longest rows fit beside the record.
+pub(super) const SMALL_COMMIT_ROWS: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UpkeepTask {
@@ -104,6 +108,8 @@ impl UpkeepTask {
 #[derive(Debug)]
 pub(super) struct UpkeepPass {
     pub(super) task: UpkeepTask,
+    /// Maximum number of writes in one commit.
+    pub(super) rows_max: usize,
     /// Number of commits that have to end before the first read, because they may add rows to the range.
     awaited_commits: usize,
     /// Keys that are still to be read; `None` after the last page.
@@ -120,6 +126,7 @@ impl UpkeepPass {
     pub(super) fn new(task: UpkeepTask, address: &EntityAddress, awaited_commits: usize) -> Self {
         Self {
             task,
+            rows_max: COMMIT_ROWS_MAX,
             awaited_commits,
             unread: Some(task.keys(address)),
             is_reading: false,

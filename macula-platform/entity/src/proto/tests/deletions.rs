@@ -1,7 +1,9 @@
 //! Deletions of entities and of their rows, beside late messages, late calls and refused commits.
 
 use super::driver::{HostDriver, START_MS, address, message, read, record, with, write};
-use crate::TurnActions;
+use crate::proto::host::{Input, RangePurpose};
+use crate::rows::record::inventory::ALL_ENTRIES;
+use crate::{EntityStoreError, RowPage, TurnActions};
 
 /// Lets all commits succeed, and returns the outputs.
 fn commit_all(host: &mut HostDriver) -> String {
@@ -24,4 +26,25 @@ fn deletion_drops_an_uncommitted_message_of_the_entity_to_itself() {
     assert!(commit_all(&mut host).contains("inbox a"));
     assert_eq!(host.inbox("a", &[START_MS], false), "commit");
     assert!(commit_all(&mut host).contains("done"));
+}
+
+#[test]
+fn refused_upkeep_goes_on_in_small_commits() {
+    let mut stored = record(1);
+    stored.rows.garbage.insert(1, ALL_ENTRIES);
+    let first_commit_len = |host: &mut HostDriver| {
+        host.call("a");
+        assert_eq!(host.loaded("a", Ok(stored.to_row())), "upkeep");
+        let (from, to) = host.last_range.clone();
+        let rows = (0..9).map(|index| (format!("{from}{index}"), "entry".into())).collect();
+        let purpose = RangePurpose::Upkeep(host.activations["a"].clone(), from..to);
+        host.handle(Input::Range(purpose, Ok(RowPage { rows, has_more: false })));
+        host.last_commit().writes.len()
+    };
+
+    let mut host = HostDriver::new();
+    assert_eq!(first_commit_len(&mut host), 10);
+    host.committed(Err(EntityStoreError::Full("too much is replaced".to_owned())));
+    assert_eq!(first_commit_len(&mut host), 3);
+    assert_eq!(commit_all(&mut host).matches("commit").count(), 2);
 }

@@ -48,7 +48,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     #[doc(hidden)]
     pub async fn scrub(&self, mark: u64) -> Result<(), ProposeError> {
         let storage = Arc::clone(&self.storage);
-        let removed = spawn_blocking(move || remove_archives(&*storage)).await;
+        let removed = spawn_blocking(move || remove_incomplete_copy(&*storage)).await;
         removed.map_err(ProposeError::failed)?.map_err(ProposeError::failed)?;
 
         self.check_disk()?;
@@ -93,11 +93,13 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     }
 }
 
-/// Removes the copies of logs and snapshots that repairs have left.
-fn remove_archives(storage: &dyn FileStorage) -> std::io::Result<()> {
+/// Removes an incomplete copy. Files that repairs have set aside are only named, because they may have the only copy of writes.
+fn remove_incomplete_copy(storage: &dyn FileStorage) -> std::io::Result<()> {
     for name in storage.names()? {
-        if name == INCOMPLETE_COPY || is_archive(&name) {
+        if name == INCOMPLETE_COPY {
             storage.rename(&name, None)?;
+        } else if is_archive(&name) {
+            tracing::warn!(file = %name, "a file that a repair has set aside may have deleted data: delete it when you no longer need it");
         }
     }
     Ok(())

@@ -43,12 +43,16 @@ async fn purge_clears_files_of_voters_and_learners_and_keeps_watches() {
     let mut world = World::of(2, raft::Config::default()).await;
     world.start(3).await.unwrap();
     world.client().operator().add_learner(node(3)).await.unwrap();
-    for name in
-        ["snapshots.redb.damaged-7", "raft-0000000001.seg.replaced", "raft-0000000001.log.new"]
-    {
-        world.group.disks[&2].put(name, SECRET.as_bytes());
+    world.group.disks[&2].put("raft-0000000001.log.new", SECRET.as_bytes());
+    let kept = [
+        "snapshots.redb.damaged-7",
+        "raft-0000000001.seg.retired-7",
+        "raft-0000000001.seg.replaced",
+        "notes.replaced",
+    ];
+    for name in kept {
+        world.group.disks[&2].put(name, b"only copy");
     }
-    world.group.disks[&2].put("notes.replaced", b"foreign");
     let revision = world.group.members[&1].state().revision();
     let mut watch = Watch::after(&world.client(), "later".into(), revision);
     let event = tokio::spawn(async move { watch.next().await });
@@ -57,7 +61,9 @@ async fn purge_clears_files_of_voters_and_learners_and_keeps_watches() {
     let report = kv.purge().await.unwrap();
     assert!(report.is_complete() && report.members.len() == 3, "{report:?}");
     assert_eq!([1, 2, 3].map(|number| has_secret(&world, number)), [false; 3]);
-    assert_eq!(world.group.disks[&2].bytes("notes.replaced"), b"foreign");
+    for name in kept {
+        assert_eq!(world.group.disks[&2].bytes(name), b"only copy");
+    }
 
     kv.put("later", "1").await.unwrap();
     assert_eq!(event.await.unwrap().unwrap().key, "later");

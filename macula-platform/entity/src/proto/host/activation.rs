@@ -61,6 +61,8 @@ pub(super) struct WaitingCall {
     pub(super) deadline: Instant,
     /// Replies to the caller that were read from their rows.
     pub(super) stored: Option<Box<EntityRecord>>,
+    /// True for a retry that has waited behind a deletion.
+    pub(super) is_overtaken: bool,
 }
 
 #[derive(Debug)]

@@ -56,6 +56,8 @@ pub(super) fn begin(address: &EntityAddress, activation: &mut Activation, wall_m
 }
 
 /// Removes the calls that wait behind a deletion and could store the entity again. Repetitions of the deleting call stay.
+///
+/// Retries are only marked, because their refusal has to be stored.
 pub(super) fn take_overtaken_calls(
     activation: &mut Activation,
     deleting: Option<&WaitingCall>,
@@ -68,6 +70,8 @@ pub(super) fn take_overtaken_calls(
         });
         if is_repetition || !may_store(&call.attempt) {
             activation.calls.push_back(call);
+        } else if call.attempt.is_retry {
+            activation.calls.push_back(WaitingCall { is_overtaken: true, ..call });
         } else {
             overtaken.push(call);
         }

@@ -93,7 +93,9 @@ impl ShardHost {
         self.change(now, &address, |_, activation| {
             activation.leaves_at_once = leaves;
             let at = if is_repair { 0 } else { activation.calls.len() };
-            activation.calls.insert(at, WaitingCall { attempt, responder, deadline, stored: None });
+            let call =
+                WaitingCall { attempt, responder, deadline, stored: None, is_overtaken: false };
+            activation.calls.insert(at, call);
         });
     }
 

@@ -479,8 +479,10 @@ impl ShardHost {
         if call.attempt.is_repair() {
             return self.repair(now, address, activation, call);
         }
-        if deletion::is_overtaken_retry(activation, &call.attempt, wall_ms) {
-            self.respond(address, call.responder, Response::Refused(deletion::refusal(address)));
+        if call.is_overtaken || deletion::is_overtaken_retry(activation, &call.attempt, wall_ms) {
+            // The error is stored as an outcome, because the first attempt may still arrive.
+            let error = Error::Unknown(deletion::refusal(address).to_string());
+            self.finish_without_handler(now, address, activation, call, Err(error));
             return true;
         }
 
@@ -642,13 +644,24 @@ impl ShardHost {
             }
         };
 
-        // These changes end as those of a handler do, so they have the same limits, and are committed once.
+        outcome.reply = encode(&count);
+        self.finish_without_handler(now, address, activation, call, Ok(outcome));
+        true
+    }
+
+    /// Ends a call as a handler would, so that its result has the same limits, and is committed once.
+    fn finish_without_handler(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        call: WaitingCall,
+        result: Result<TurnOutcome, Error>,
+    ) {
         activation.running =
             Some(CurrentTurn { number: 0, source: TurnSource::Call(call), result: None });
-        outcome.reply = encode(&count);
-        self.set_result(now, address, activation, Ok(outcome));
+        self.set_result(now, address, activation, result);
         self.finish_turn(now, address, activation);
-        true
     }
 
     /// Responds to a repair that may happen twice. No reply is stored, so it also works in a full store.

@@ -48,3 +48,24 @@ fn refused_upkeep_goes_on_in_small_commits() {
     assert_eq!(first_commit_len(&mut host), 3);
     assert_eq!(commit_all(&mut host).matches("commit").count(), 2);
 }
+
+#[test]
+fn late_first_attempt_of_a_retry_that_a_deletion_has_refused_does_not_run() {
+    for waits in [true, false] {
+        let mut host = HostDriver::new();
+        host.running("a", &record(1));
+        if waits {
+            host.call_with("a", None, true);
+        }
+        host.finish("a", with(read(), TurnActions::delete));
+        host.inbox("a", &[], false);
+        commit_all(&mut host);
+        if !waits {
+            host.call_with("a", None, true);
+        }
+        assert!(host.last_error.contains("was deleted before"), "{}", host.last_error);
+
+        host.serial -= 1;
+        assert_eq!(host.call("a"), "Unknown");
+    }
+}

@@ -66,6 +66,9 @@ pub(crate) struct JobEntry {
     /// Entity that has enqueued the job, unless `report` names it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sender: Option<Box<EntityAddress>>,
+    /// Key of `once` of a job with a `sender`, whose deletion frees the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) once: Option<Box<str>>,
     pub(crate) failures: JobFailures,
     /// True while the record has a claim to the job.
     #[serde(skip)]
@@ -200,6 +203,7 @@ impl JobEntry {
         let report = self.report.as_deref().map(|to| to.entity.id().len() + to.request.len());
         self.len()
             + self.unique.as_ref().map_or(0, String::len)
+            + self.once.as_deref().map_or(0, str::len)
             + report.map_or(0, |len| JOB_OVERHEAD + len)
             + self.sender.as_ref().map_or(0, |sender| JOB_OVERHEAD + sender.id().len())
             + self.failures.last_error.len()

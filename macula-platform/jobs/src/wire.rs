@@ -309,13 +309,14 @@ impl Request {
         }
 
         let Self::Enqueue(jobs) = self else { return };
-        for NewJob { job, .. } in jobs {
+        for NewJob { job, once, .. } in jobs {
             if name == DETACHED_JOB_REQUEST {
                 job.report = None;
                 // The job must not count as the duplicate of one that the deletion removes.
                 job.unique = None;
             } else if job.report.is_none() {
                 job.sender = Some(Box::new(origin.sender.clone()));
+                job.once = once.as_deref().map(Box::from);
             }
         }
     }

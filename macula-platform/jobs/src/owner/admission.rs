@@ -154,14 +154,20 @@ fn fits(txn: &QueueTxn, job: &JobEntry, has_caller: bool) -> bool {
 }
 
 /// Compares a job with the stored keys against duplicates, and removes an expired key of `once`.
-fn admission(txn: &mut QueueTxn, new: &NewJob) -> Result<JobAdmission, MissingRows> {
+fn admission(txn: &mut QueueTxn, new: &NewJob) -> Result<JobAdmission, StepStop> {
     if new.requires_queue && !txn.is_stored {
         return Ok(JobAdmission::Refused(EnqueueRefusal::NoQueue));
     }
 
+    let erasure = txn.record.erasures.of_entity(&new.job);
     if let Some(key) = &new.once {
         match txn.get(&rows::once(key), decode)? {
             QueueRow::Found(JobOnceRow { job: earlier, until_ms }) if until_ms > txn.now_ms => {
+                // Only the pass finds out whether the earlier job has ended, or is removed with its key.
+                if erasure.is_some_and(|it| earlier <= it.last_id) {
+                    let reason = "the key of `once` waits for the deletion of earlier jobs";
+                    return Err(Error::Overloaded(reason.to_owned()).into());
+                }
                 let refusal = conflict(txn, &rows::expiry(until_ms, key), new.digest)?;
                 return Ok(refusal.map_or(JobAdmission::Duplicate(earlier), JobAdmission::Refused));
             }
@@ -177,7 +183,6 @@ fn admission(txn: &mut QueueTxn, new: &NewJob) -> Result<JobAdmission, MissingRo
     }
 
     let Some(key) = &new.job.unique else { return Ok(JobAdmission::New) };
-    let erasure = txn.record.erasures.of_entity(&new.job);
     Ok(match txn.get(&rows::unique(key), decode::<u64>)? {
         // The earlier job is from before the deletion of this entity, and may never run.
         QueueRow::Found(earlier) if erasure.is_some_and(|it| earlier <= it.last_id) => {

@@ -54,6 +54,9 @@ pub(super) fn discard(txn: &mut QueueTxn, state: JobState, job: JobEntry) {
     if let Some(key) = job.unique {
         txn.moves.push_back(JobMove::FreeUnique { key, job: job.id });
     }
+    if let Some(key) = job.once {
+        txn.moves.push_back(JobMove::FreeOnce { key, job: job.id });
+    }
 
     let has_turn = matches!(state, JobState::Ready | JobState::Delayed);
     if has_turn {

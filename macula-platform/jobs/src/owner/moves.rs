@@ -6,7 +6,7 @@ use std::mem;
 
 use super::txn::{JobMove, QueueRow, QueueTxn, ROW_KEY_LEN, ROW_LEN, row_len};
 use super::view::MissingRows;
-use crate::rows::{self, JobEntry, KeyTurns, decode_jobs};
+use crate::rows::{self, JobEntry, JobOnceRow, KeyTurns, decode_jobs};
 use crate::status::JobState;
 
 /// Maximum length of the only error in a row that jobs share in a full store, in bytes.
@@ -26,6 +26,7 @@ pub(super) fn complete(txn: &mut QueueTxn) -> Result<(), MissingRows> {
             }
             JobMove::Delay { job, delay_ms } => set_aside(txn, job, Some(*delay_ms)),
             JobMove::DeadLetter(job) => set_aside(txn, job, None),
+            JobMove::FreeOnce { key, job } => free_once(txn, key, *job),
             JobMove::FreeUnique { key, job } => free_unique(txn, key, *job),
         };
         if let Err(missing) = moved {
@@ -54,6 +55,16 @@ pub(super) fn prefetch_turns(txn: &mut QueueTxn, keys: &[String]) -> Result<(), 
 /// Returns the turns of a key; `None` if its row is undecodable.
 fn read_turns(txn: &mut QueueTxn, key: &str) -> Result<Option<KeyTurns>, MissingRows> {
     Ok(txn.get(&rows::turns(key), KeyTurns::decode)?.writable())
+}
+
+fn free_once(txn: &mut QueueTxn, key: &str, job: u64) -> Result<(), MissingRows> {
+    if let QueueRow::Found(used) = txn.get(&rows::once(key), rows::decode::<JobOnceRow>)?
+        && used.job == job
+    {
+        txn.rows.set(rows::once(key), None);
+        txn.rows.set(rows::expiry(used.until_ms, key), None);
+    }
+    Ok(())
 }
 
 fn join_key(txn: &mut QueueTxn, key: &str, job: &mut JobEntry) -> Result<(), MissingRows> {

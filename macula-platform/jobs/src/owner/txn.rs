@@ -56,6 +56,11 @@ pub(super) enum JobMove {
         delay_ms: u64,
     },
     DeadLetter(JobEntry),
+    /// Frees a key of `once`, unless a later job than this one has taken it.
+    FreeOnce {
+        key: Box<str>,
+        job: u64,
+    },
     /// Frees a key of `unique`, unless a later job than this one has taken it.
     FreeUnique {
         key: String,

@@ -158,6 +158,26 @@ async fn deletion_works_beyond_the_quota_and_in_a_full_store() {
     assert_eq!(cluster.runs(|run| run.token), [2]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn deletion_frees_the_once_keys_of_the_jobs_that_it_removes() {
+    let cluster = start().await;
+    let once = |token: u64| Submission {
+        once: Some(token.to_string()),
+        omits_report: true,
+        ..plain(token)
+    };
+    once(1).place(&cluster.jobs, "a").await.unwrap();
+    Submission { delay_ms: 36_000_000, ..once(2) }.place(&cluster.jobs, "a").await.unwrap();
+    cluster.until(|it| [it.done, it.delayed] == [1, 1]).await;
+
+    erase(&cluster, "a").await.unwrap();
+    for token in [1, 2] {
+        once(token).place(&cluster.jobs, "a").await.unwrap();
+    }
+    settled(&cluster).await;
+    assert_eq!(cluster.runs(|run| run.token), [1, 2]);
+}
+
 #[test]
 fn body_of_an_erasure_is_a_request_of_earlier_releases() {
     assert_eq!(Request::Wait.message().body, encode(&"wait"));

@@ -12,6 +12,9 @@ use serde::ser::{self, Serialize, Serializer};
 const MUTABLE_TYPES: [&str; 6] =
     ["Mutex<", "Lock<", "Cell<", "::Atomic", "dashmap::", "arc_swap::"];
 
+/// Name of the type in which serde wraps a field with `with` or `serialize_with`.
+const FIELD_WRAPPER: &str = "__SerializeWith";
+
 /// Number of elements that are visited in each list or map.
 const ELEMENTS_MAX: usize = 2;
 
@@ -24,7 +27,7 @@ fn visit<T: Serialize + ?Sized>(value: &T) -> ProbeResult {
     if is_mutable(type_name::<T>()) {
         return Err(MayBeMutable);
     }
-    value.serialize(MutabilityProbe)
+    value.serialize(MutabilityProbe { is_type_hidden: type_name::<T>().contains(FIELD_WRAPPER) })
 }
 
 fn is_mutable(name: &str) -> bool {
@@ -44,13 +47,22 @@ impl ser::Error for MayBeMutable {
     }
 }
 
-struct MutabilityProbe;
+struct MutabilityProbe {
+    /// True if a function serializes the value. Such a value counts as mutable, unless it is plain bytes.
+    is_type_hidden: bool,
+}
+
+impl MutabilityProbe {
+    const fn check_type(&self) -> ProbeResult {
+        if self.is_type_hidden { Err(MayBeMutable) } else { Ok(()) }
+    }
+}
 
 /// Writes the methods for values without parts.
 macro_rules! scalars {
     ($($method:ident($($parameter:ty),*))*) => {$(
         fn $method(self $(, _: $parameter)*) -> ProbeResult {
-            Ok(())
+            self.check_type()
         }
     )*};
 }
@@ -59,6 +71,7 @@ macro_rules! scalars {
 macro_rules! wrappers {
     ($($method:ident($($parameter:ty),*))*) => {$(
         fn $method<T: Serialize + ?Sized>(self, $(_: $parameter,)* value: &T) -> ProbeResult {
+            self.check_type()?;
             visit(value)
         }
     )*};
@@ -70,6 +83,7 @@ macro_rules! compounds {
         type $name = Self;
 
         fn $method(self $(, _: $parameter)*) -> ProbeResult<Self> {
+            self.check_type()?;
             Ok(self)
         }
     )*};
@@ -83,7 +97,7 @@ impl Serializer for MutabilityProbe {
         serialize_i8(i8) serialize_i16(i16) serialize_i32(i32) serialize_i64(i64) serialize_i128(i128)
         serialize_u8(u8) serialize_u16(u16) serialize_u32(u32) serialize_u64(u64) serialize_u128(u128)
         serialize_f32(f32) serialize_f64(f64) serialize_bool(bool)
-        serialize_char(char) serialize_str(&str) serialize_bytes(&[u8])
+        serialize_char(char) serialize_str(&str)
         serialize_none() serialize_unit() serialize_unit_struct(&'static str)
         serialize_unit_variant(&'static str, u32, &'static str)
     }
@@ -104,11 +118,16 @@ impl Serializer for MutabilityProbe {
         SerializeStructVariant: serialize_struct_variant(&'static str, u32, &'static str, usize)
     }
 
+    fn serialize_bytes(self, _: &[u8]) -> ProbeResult {
+        Ok(())
+    }
+
     fn collect_seq<I>(self, elements: I) -> ProbeResult
     where
         I: IntoIterator,
         I::Item: Serialize,
     {
+        self.check_type()?;
         elements.into_iter().take(ELEMENTS_MAX).try_for_each(|element| visit(&element))
     }
 

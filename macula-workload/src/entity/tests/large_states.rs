@@ -115,3 +115,21 @@ async fn state_near_its_limit_is_a_warning_until_it_shrinks() {
     diary.resize(1).await.unwrap();
     until(async || warning().await.is_none()).await;
 }
+
+#[test]
+fn field_with_a_serializing_function_counts_as_mutable_unless_it_is_bytes() {
+    #[derive(Default, Serialize)]
+    struct Locked {
+        #[serde(serialize_with = "Serialize::serialize")]
+        count: Mutex<u8>,
+    }
+
+    #[derive(Default, Serialize)]
+    struct Attachment {
+        #[serde(serialize_with = "Serialize::serialize")]
+        content: bytes::Bytes,
+    }
+
+    assert!(has_interior_mutability(&Locked::default()));
+    assert!(!has_interior_mutability(&Attachment::default()));
+}

@@ -196,6 +196,8 @@ pub(super) struct Activation {
     pub(super) running: Option<CurrentTurn>,
     /// True if a call is next. Calls and background work alternate.
     pub(super) prefers_calls: bool,
+    /// Time until which messages and reminders wait, after a turn could not read the store.
+    pub(super) paused_until: Option<Instant>,
     pub(super) reply_rows: ReplyRows,
     pub(super) upkeep: Option<Box<UpkeepPass>>,
 
@@ -235,6 +237,7 @@ impl Activation {
             inbox: EntityInbox::default(),
             running: None,
             prefers_calls: false,
+            paused_until: None,
             reply_rows: ReplyRows::default(),
             upkeep: None,
             pending: EntityChanges::default(),

@@ -31,6 +31,9 @@ use crate::wire::{CallAttempt, Response};
 /// Shortest delay before another attempt, whatever the back-off of the kind is.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 
+/// Delay of a message or a reminder whose turn could not read the store. Such a turn counts as no attempt.
+const INTERRUPTION_DELAY: Duration = Duration::from_millis(500);
+
 struct EndedTurn {
     source: TurnSource,
     result: TurnResult,
@@ -92,7 +95,11 @@ impl ShardHost {
                     );
                 }
                 TurnSource::Background(work) => {
-                    self.fail_background(now, address, activation, work, reason)
+                    activation.change_record(|record| {
+                        record.failures.cancel_starts(|other| *other != work)
+                    });
+                    activation.paused_until = Some(now + INTERRUPTION_DELAY);
+                    self.set_problem(now, address, format!("{work} waits for the store: {reason}"));
                 }
             };
         }

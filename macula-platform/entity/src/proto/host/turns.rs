@@ -240,6 +240,7 @@ impl ShardHost {
         let dues = activation.record().due_times_ms().chain(retries);
         dues.map(move |due| self.instant_of(now, due))
             .chain(activation.inbox.retry_at())
+            .chain(activation.paused_until)
             .chain(activation.upkeep.as_ref().and_then(|pass| pass.retry_at()))
             .chain(activation.calls.front().map(|call| call.deadline))
             .chain(activation.parked.front().map(|call| call.deadline))
@@ -360,7 +361,9 @@ impl ShardHost {
             return false;
         }
 
-        let next = activation.next_background(wall_ms);
+        activation.paused_until.take_if(|until| *until <= now);
+        let next =
+            activation.next_background(wall_ms).filter(|_| activation.paused_until.is_none());
         // An expiry that waits for earlier work would delete the changes of all later work.
         let expiry_ms = activation.record().expires_ms.filter(|at_ms| *at_ms <= wall_ms);
         let next = next.filter(|(due_ms, _)| expiry_ms.is_none_or(|at_ms| *due_ms <= at_ms));

@@ -7,8 +7,8 @@ use super::driver::{
     HostDriver, START_MS, address, message, outage, read, record, reminder, with, write,
 };
 use crate::proto::host::{ActorEvent, CallResponder, Input};
-use crate::rows;
 use crate::rows::record::EntityRecord;
+use crate::{TurnOutcome, rows};
 
 #[test]
 fn inbox_is_read_again_once_handled_messages_are_deleted() {
@@ -217,4 +217,15 @@ fn message_that_appears_late_in_the_embedded_store_runs_at_once() {
     host.handle(Input::Store { is_embedded: true });
     host.pass(5_000);
     assert_eq!(host.inbox("a", &[START_MS], false), "run a message");
+}
+
+#[test]
+fn interrupted_message_is_delayed_and_uses_no_attempt() {
+    let mut host = HostDriver::new();
+    host.idle("a", &record(1));
+    host.notify("a");
+    assert_eq!(host.inbox("a", &[START_MS], false), "run a message");
+    assert_eq!(host.finish("a", TurnOutcome::interrupted("timeout".to_owned())), "problem a");
+    assert_eq!(host.after(500), "run a message");
+    assert_eq!(host.turns["a"].attempt, 1);
 }

@@ -13,6 +13,7 @@ pub(crate) mod journal;
 pub(crate) mod own;
 pub(crate) mod record;
 pub(crate) mod reference;
+pub(crate) mod upkeep;
 pub(crate) mod usage;
 
 use crate::address::{EntityAddress, ShardId};

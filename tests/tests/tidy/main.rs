@@ -60,6 +60,7 @@ const PURE_MODULES: [&str; 52] = [
     "macula-platform/store/src/election/proto",
     "macula-platform/entity/src/proto",
     "macula-platform/entity/src/rows/record.rs",
+    "macula-platform/entity/src/rows/upkeep.rs",
     "macula-platform/entity/src/placement/table.rs",
     "macula-platform/jobs/src/owner.rs",
     "macula-platform/jobs/src/proto.rs",

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use macula_platform_store::kv::limits::PAGE_MAX;
 use rmp::encode::{ByteBuf, write_array_len, write_map_len, write_str, write_uint};
 
+use super::stored::read_record;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::EXPORT_LEN_MAX;
@@ -33,7 +34,7 @@ impl EntityRuntime {
         let export = StateExport { store: &*store, address };
 
         for _ in 0..ATTEMPTS_MAX {
-            let record = export.read_record().await?;
+            let record = read_record(&*store, address).await?;
             if record.rows.collections.is_empty() {
                 return Ok(record.state);
             }
@@ -55,11 +56,6 @@ struct StateExport<'a> {
 }
 
 impl StateExport<'_> {
-    async fn read_record(&self) -> Result<EntityRecord, Error> {
-        let row = self.store.get(rows::state(self.address)).await?;
-        EntityRecord::decode(self.address, row.as_deref())
-    }
-
     /// Returns the state of a record; `None` if the rows do not belong to that state.
     async fn attempt(&self, record: &EntityRecord) -> Result<Option<Bytes>, Error> {
         if record.rows.journal.is_some() {
@@ -83,7 +79,7 @@ impl StateExport<'_> {
         exported.extend_from_slice(&state.slice(copied..));
 
         // An entry of a log never changes, so their number has confirmed them. A map must still have its revision.
-        let now = reference::all_in(self.read_record().await?.state.as_deref());
+        let now = reference::all_in(read_record(self.store, self.address).await?.state.as_deref());
         let is_current = |it: &CollectionRef| it.of == CollectionType::Log || now.contains(it);
         Ok(found.iter().all(|(_, it)| is_current(it)).then(|| exported.into()))
     }

@@ -3,7 +3,6 @@
 //! A repair is a call with a reserved name, so it reaches the owner and is committed as any other call is. If no node can own
 //! the entity, the operator's node takes an epoch of the shard, and writes to the store itself.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
@@ -153,8 +152,7 @@ async fn repair_rows(
     };
 
     // The old rows in the index are deleted, unless the repaired record has the same ones.
-    let mut writes =
-        BTreeMap::from_iter(record.due_rows(address).into_iter().map(|(key, _)| (key, None)));
+    let mut writes = record.without_due_rows(address);
     let now_ms = millis(TokioClock.since_epoch());
     // The next host derives the labels of a new state.
     if repair.overwrites_state() {

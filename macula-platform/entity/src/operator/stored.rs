@@ -119,8 +119,7 @@ impl StoredEntity {
         store: &dyn EntityStore,
         address: &EntityAddress,
     ) -> Result<Self, Error> {
-        let record =
-            EntityRecord::decode(address, store.get(rows::state(address)).await?.as_deref())?;
+        let record = read_record(store, address).await?;
         let inbox = rows::inbox(address);
         let messages = store.range(inbox.clone(), rows::end_of(&inbox), PAGE_ROWS).await?.rows;
 
@@ -276,4 +275,13 @@ pub(super) async fn overdue(
             None => return Ok(found),
         };
     }
+}
+
+/// Reads the record of an entity. An entity without a row has the empty record.
+pub(super) async fn read_record(
+    store: &dyn EntityStore,
+    address: &EntityAddress,
+) -> Result<EntityRecord, Error> {
+    let row = store.get(rows::state(address)).await?;
+    EntityRecord::decode(address, row.as_deref())
 }

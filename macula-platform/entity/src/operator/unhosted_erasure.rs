@@ -2,18 +2,17 @@
 //!
 //! Each commit leaves a record with which an owner can go on. The receipts of queues wait for that owner, or for a repetition.
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
 use crate::address::EntityAddress;
 use crate::compat::MixedKinds;
 use crate::error::{EntityStoreError, Error};
-use crate::limits::{MESSAGES_MAX, millis};
+use crate::limits::{MESSAGES_MAX, PAGE_ROWS, millis};
 use crate::rows;
+use crate::rows::own::RowWrite;
 use crate::rows::record::EntityRecord;
+use crate::rows::upkeep::{SMALL_COMMIT_ROWS, UpkeepPass, UpkeepTask};
 use crate::store::{EntityStore, StoreCommit};
 use crate::wire::EntityMessage;
 use crate::wire::erasure::ErasureReceipt;
@@ -42,7 +41,7 @@ pub(super) async fn erase_rows(
     }
 
     let now_ms = millis(TokioClock.since_epoch());
-    let mut writes = without_due_rows(address, &record);
+    let mut writes = record.without_due_rows(address);
     writes.extend(record.clear_labels(address));
     record.prune(now_ms);
     record.begin_deletion(now_ms);
@@ -75,22 +74,69 @@ pub(super) async fn erase_rows(
         record.plan_cleanup(now_ms);
         writes.extend(record.due_rows(address));
         writes.insert(rows::state(address), record.to_row());
-        let fences = vec![(rows::fence(address.shard()), epoch)];
-        let commit = StoreCommit { fences, writes: Vec::from_iter(writes), is_deletion: true };
-        store.commit(commit).await.map_err(unfinished)?;
+        store
+            .commit(commit_of(epoch, address, Vec::from_iter(writes)))
+            .await
+            .map_err(unfinished)?;
         if is_last {
+            Box::pin(run_upkeep(store, epoch, address, record)).await.map_err(unfinished)?;
             return Ok(was_there.into());
         }
 
-        writes = without_due_rows(address, &record);
+        writes = record.without_due_rows(address);
         page = read_inbox().await.map_err(unfinished)?;
     }
 }
 
-/// Returns the writes that remove a record from the index of due times.
-fn without_due_rows(
+/// Does the work on rows that a record asks for. The record follows each pass, so that a repetition finds the rest.
+async fn run_upkeep(
+    store: &dyn EntityStore,
+    epoch: u64,
     address: &EntityAddress,
-    record: &EntityRecord,
-) -> BTreeMap<String, Option<Bytes>> {
-    BTreeMap::from_iter(record.due_rows(address).into_iter().map(|(key, _)| (key, None)))
+    mut record: EntityRecord,
+) -> Result<(), EntityStoreError> {
+    let now_ms = millis(TokioClock.since_epoch());
+    while let Some(task) = UpkeepTask::next(&record, None, now_ms) {
+        run_pass(store, epoch, address, task).await?;
+
+        let mut writes = record.without_due_rows(address);
+        task.finish(&mut record, now_ms);
+        record.plan_cleanup(now_ms);
+        writes.extend(record.due_rows(address));
+        writes.insert(rows::state(address), record.to_row());
+        store.commit(commit_of(epoch, address, Vec::from_iter(writes))).await?;
+    }
+    Ok(())
+}
+
+async fn run_pass(
+    store: &dyn EntityStore,
+    epoch: u64,
+    address: &EntityAddress,
+    task: UpkeepTask,
+) -> Result<(), EntityStoreError> {
+    let mut pass = UpkeepPass::new(task, address, 0);
+    while let Some(keys) = pass.poll_read(TokioClock.now(), std::iter::empty()) {
+        let page = store.range(keys.start, keys.end, PAGE_ROWS).await?;
+        pass.finish_read(address, page)
+            .map_err(|error| EntityStoreError::Failed(format!("a journal is damaged: {error}")))?;
+
+        let mut writes: Vec<_> = std::iter::from_fn(|| pass.poll_write()).collect();
+        while !writes.is_empty() {
+            let count = writes.len().min(pass.rows_max);
+            let commit = commit_of(epoch, address, writes.iter().take(count).cloned().collect());
+            match store.commit(commit).await {
+                Ok(()) => writes = writes.split_off(count),
+                Err(EntityStoreError::Full(_)) if count > SMALL_COMMIT_ROWS => {
+                    pass.rows_max = SMALL_COMMIT_ROWS;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+    Ok(())
+}
+
+fn commit_of(epoch: u64, address: &EntityAddress, writes: Vec<RowWrite>) -> StoreCommit {
+    StoreCommit { fences: vec![(rows::fence(address.shard()), epoch)], writes, is_deletion: true }
 }

@@ -58,7 +58,6 @@ mod shards;
 mod suspects;
 mod turn_changes;
 mod turns;
-mod upkeep;
 mod wake_queue;
 
 use std::collections::VecDeque;

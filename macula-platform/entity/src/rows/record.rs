@@ -167,6 +167,14 @@ impl EntityRecord {
         times.map(|at_ms| (rows::due(address, at_ms), Some(value.clone()))).collect()
     }
 
+    /// Returns the writes that remove those rows.
+    pub(crate) fn without_due_rows(
+        &self,
+        address: &EntityAddress,
+    ) -> BTreeMap<String, Option<Bytes>> {
+        self.due_rows(address).into_iter().map(|(key, _)| (key, None)).collect()
+    }
+
     /// Makes sure that the entity is woken when it has space to free. Call this before the record is written.
     ///
     /// A time that is set only moves forward when it has come, so that a busy entity does not rewrite the index.

@@ -9,7 +9,9 @@ use tokio::time::sleep;
 use super::account::{AccountOp, KIND, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
 use crate::limits::PAGE_ROWS;
-use crate::{EntityRequest, Error, KindOptions};
+use crate::rows::record::EntityRecord;
+use crate::rows::record::inventory::ALL_ENTRIES;
+use crate::{EntityRepair, EntityRequest, Error, KindOptions, StoreCommit, rows};
 
 async fn create(cluster: &AccountCluster, prefix: &str, count: usize) {
     for number in 0..count {
@@ -110,7 +112,7 @@ async fn replies_of_an_expired_entity_are_deleted() {
 
     let store = cluster.caller.current_store().await.unwrap().unwrap();
     let has_key = async || {
-        let row = store.get(crate::rows::state(&address("acme/0"))).await.unwrap();
+        let row = store.get(rows::state(&address("acme/0"))).await.unwrap();
         String::from_utf8_lossy(&row.unwrap_or_default()).contains("secret")
     };
     assert!(has_key().await);
@@ -138,4 +140,34 @@ async fn mistaken_selections_delete_nothing_and_an_id_is_no_prefix() {
 
     assert_eq!(operator.delete(KIND, "acme/1").await, Ok(1));
     assert_eq!(keys(&cluster).await.len(), 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_without_a_host_removes_rows_and_gives_up_overdue_receipts() {
+    let mut cluster = AccountCluster::of(1).await;
+    create(&cluster, "zeta/", 1).await;
+    cluster.stop(11).await;
+    sleep(secs(5)).await;
+
+    let [with_rows, waiting] = ["zeta/rows", "acme/waiting"].map(address);
+    let entry = rows::own_rows(&with_rows) + &rows::reference::entry_key(1, "a");
+    let mut garbage = EntityRecord::default();
+    garbage.rows.garbage.insert(1, ALL_ENTRIES);
+    let mut overdue = EntityRecord::default();
+    overdue.note_queue("mail");
+    overdue.begin_deletion(5);
+    overdue.next_erasure(&waiting, 5).unwrap();
+    overdue.reopen();
+
+    let writes = vec![
+        (entry.clone(), Some("secret".into())),
+        (rows::state(&with_rows), garbage.to_row()),
+        (rows::state(&waiting), overdue.to_row()),
+    ];
+    let store = cluster.caller.current_store().await.unwrap().unwrap();
+    store.commit(StoreCommit { writes, ..StoreCommit::default() }).await.unwrap();
+
+    cluster.caller.repair(&with_rows, EntityRepair::Erase).await.unwrap();
+    assert_eq!(store.get(entry).await.unwrap(), None);
+    assert_eq!(cluster.caller.delete_tenant("acme").timeout(secs(10)).await, Ok(0));
 }

@@ -15,6 +15,7 @@ use super::unhosted;
 use crate::address::EntityAddress;
 use crate::client::EntityClient;
 use crate::error::Error;
+use crate::operator::stored::read_record;
 use crate::placement::table::PlacementTable;
 use crate::rows::record::encode;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
@@ -156,7 +157,7 @@ impl DeletionRun {
         self.count(erased)?;
 
         while let Some(store) = self.runtime.current_store().await? {
-            let record = unhosted::read_record(&*store, address).await?;
+            let record = read_record(&*store, address).await?;
             if !is_unfinished(&record) {
                 break;
             }

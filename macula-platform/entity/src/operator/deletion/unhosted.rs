@@ -1,16 +1,14 @@
 //! The part of a deletion that an owner does in the background, for a kind without a host.
 
-use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
 
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::limits::COMMIT_ROWS_MAX;
+use crate::limits::millis;
 use crate::operator::repair::is_unhosted;
+use crate::operator::stored::read_record;
 use crate::rows;
-use crate::rows::record::EntityRecord;
-use crate::rows::record::inventory::RowInventory;
 use crate::runtime::EntityRuntime;
-use crate::store::{EntityStore, StoreCommit};
 use crate::wire::repair::EntityRepair;
 
 /// Takes the receipts of queues for a deleted entity, and removes its rows. Does nothing if a host can do that.
@@ -31,71 +29,10 @@ pub(super) async fn complete(
     }
     let inbox = rows::inbox(address);
     let messages = store.range(inbox.clone(), rows::end_of(&inbox), 1).await?;
-    if record.is_closed() || !messages.rows.is_empty() {
-        return Box::pin(runtime.repair(address, EntityRepair::Erase)).await.map(drop);
-    }
-    if !record.rows.has_work() {
-        return Ok(());
-    }
-
-    let epoch = store.acquire(vec![rows::fence(address.shard())]).await?;
-    // A host that comes after this check takes a later epoch.
-    let later = runtime.read_table().await?;
-    if later.marker == table.marker && is_unhosted(&later, address) {
-        remove_rows(&*store, epoch, address).await?;
+    let now_ms = millis(TokioClock.since_epoch());
+    let is_due = record.deletion_due_ms().is_some_and(|due_ms| due_ms <= now_ms);
+    if is_due || record.rows.has_work() || !messages.rows.is_empty() {
+        Box::pin(runtime.repair(address, EntityRepair::Erase)).await?;
     }
     Ok(())
-}
-
-pub(super) async fn read_record(
-    store: &dyn EntityStore,
-    address: &EntityAddress,
-) -> Result<EntityRecord, Error> {
-    let row = store.get(rows::state(address)).await?;
-    EntityRecord::decode(address, row.as_deref())
-}
-
-/// Deletes the collections and the content of the replies. The record comes last, so that a repetition finds the rest.
-async fn remove_rows(
-    store: &dyn EntityStore,
-    epoch: u64,
-    address: &EntityAddress,
-) -> Result<(), Error> {
-    // A host may have written the entity before the epoch.
-    let mut record = read_record(store, address).await?;
-    if record.has_content() {
-        return Ok(());
-    }
-
-    let commit = |writes| {
-        let fences = vec![(rows::fence(address.shard()), epoch)];
-        store.commit(StoreCommit { fences, writes, is_deletion: true })
-    };
-    let replies = rows::replies(address);
-    for prefix in [rows::own_rows(address), replies.clone()] {
-        let mut next = Some(prefix.clone());
-        while let Some(from) = next {
-            let page = store.range(from, rows::end_of(&prefix), COMMIT_ROWS_MAX).await?;
-            next = page.next_key();
-
-            let mut writes = Vec::new();
-            for (key, row) in page.rows {
-                let rest = if prefix == replies { without_replies(&row) } else { None };
-                writes.push((key, rest));
-            }
-            if !writes.is_empty() {
-                commit(writes).await?;
-            }
-        }
-    }
-
-    record.rows = RowInventory::default();
-    Ok(commit(vec![(rows::state(address), record.to_row())]).await?)
-}
-
-/// Returns the part of a row of replies that stops retries from running again.
-fn without_replies(row: &[u8]) -> Option<Bytes> {
-    let mut replies = EntityRecord::from_reply_row(row)?;
-    replies.erase_replies();
-    replies.to_row()
 }

@@ -13,7 +13,6 @@ use super::messages::CallResponder;
 use super::occupancy::OccupancyEntry;
 use super::overflow::ReplyRows;
 use super::turn_changes::TurnChanges;
-use super::upkeep::UpkeepPass;
 use crate::address::EntityAddress;
 use crate::config::KindPolicy;
 use crate::error::Error;
@@ -22,6 +21,7 @@ use crate::rows;
 use crate::rows::own::RowWrite;
 use crate::rows::record::EntityRecord;
 use crate::rows::record::failures::{EntityWork, WorkFailures};
+use crate::rows::upkeep::UpkeepPass;
 use crate::wire::CallAttempt;
 
 /// Rows of a commit that are not messages: the record, and its two old and two new rows in the index of due times.

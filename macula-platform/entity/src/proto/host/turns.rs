@@ -13,13 +13,13 @@ use super::activation::{
     Activation, ActorPhase, CurrentTurn, HeldReply, LoadPhase, TurnSource, WaitingCall,
 };
 use super::messages::{ActivationId, Output, RangePurpose};
-use super::upkeep::{SMALL_COMMIT_ROWS, UpkeepPass, UpkeepTask};
 use super::{ShardHost, Timer, deletion, overflow, reply_quota};
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
 use crate::rows::own::OwnRows;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{EXPIRED_LEN_MAX, encode, is_ahead};
+use crate::rows::upkeep::{SMALL_COMMIT_ROWS, UpkeepPass, UpkeepTask};
 use crate::rows::{self, reference};
 use crate::store::RowPage;
 use crate::turn::{CommitBarrier, EntityTurn, InboxOrigin, TurnOutcome};

@@ -24,10 +24,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Number of rows in a commit after the store has refused a larger one. The embedded store may limit the bytes that a commit
 /// replaces, and this many of the longest rows fit beside the record.
-pub(super) const SMALL_COMMIT_ROWS: usize = 3;
+pub(crate) const SMALL_COMMIT_ROWS: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum UpkeepTask {
+pub(crate) enum UpkeepTask {
     /// Moves the writes of a valid journal to their rows, and deletes the journal.
     Journal(JournalPhase),
     /// Removes the content of stored replies, after the deletion of the entity.
@@ -40,7 +40,7 @@ pub(super) enum UpkeepTask {
 
 impl UpkeepTask {
     /// Returns the task for which turns have to wait.
-    pub(super) const fn urgent(record: &EntityRecord) -> Option<Self> {
+    pub(crate) const fn urgent(record: &EntityRecord) -> Option<Self> {
         match record.rows.journal {
             Some(phase) => Some(Self::Journal(phase)),
             None if record.rows.erases_replies => Some(Self::EraseReplies),
@@ -49,7 +49,7 @@ impl UpkeepTask {
     }
 
     /// Returns the task that follows another one.
-    pub(super) fn next(record: &EntityRecord, last: Option<Self>, wall_ms: u64) -> Option<Self> {
+    pub(crate) fn next(record: &EntityRecord, last: Option<Self>, wall_ms: u64) -> Option<Self> {
         if let Some(urgent) = Self::urgent(record) {
             return Some(urgent);
         }
@@ -68,7 +68,7 @@ impl UpkeepTask {
     }
 
     /// Removes the task from the record, after its last write.
-    pub(super) fn finish(self, record: &mut EntityRecord, wall_ms: u64) {
+    pub(crate) fn finish(self, record: &mut EntityRecord, wall_ms: u64) {
         match self {
             Self::Journal(_) => record.rows.journal = None,
             Self::EraseReplies => {
@@ -106,10 +106,10 @@ impl UpkeepTask {
 }
 
 #[derive(Debug)]
-pub(super) struct UpkeepPass {
-    pub(super) task: UpkeepTask,
+pub(crate) struct UpkeepPass {
+    pub(crate) task: UpkeepTask,
     /// Maximum number of writes in one commit.
-    pub(super) rows_max: usize,
+    pub(crate) rows_max: usize,
     /// Number of commits that have to end before the first read, because they may add rows to the range.
     awaited_commits: usize,
     /// Keys that are still to be read; `None` after the last page.
@@ -123,7 +123,7 @@ pub(super) struct UpkeepPass {
 }
 
 impl UpkeepPass {
-    pub(super) fn new(task: UpkeepTask, address: &EntityAddress, awaited_commits: usize) -> Self {
+    pub(crate) fn new(task: UpkeepTask, address: &EntityAddress, awaited_commits: usize) -> Self {
         Self {
             task,
             rows_max: COMMIT_ROWS_MAX,
@@ -136,33 +136,33 @@ impl UpkeepPass {
         }
     }
 
-    pub(super) const fn is_reading(&self) -> bool {
+    pub(crate) const fn is_reading(&self) -> bool {
         self.is_reading
     }
 
-    pub(super) fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.unread.is_none() && self.writes.is_empty()
     }
 
-    pub(super) const fn retry_at(&self) -> Option<Instant> {
+    pub(crate) const fn retry_at(&self) -> Option<Instant> {
         self.retry_at
     }
 
-    pub(super) const fn note_commit(&mut self) {
+    pub(crate) const fn note_commit(&mut self) {
         self.awaited_commits = self.awaited_commits.saturating_sub(1);
     }
 
-    pub(super) fn note_write(&mut self, key: &str) {
+    pub(crate) fn note_write(&mut self, key: &str) {
         self.rewritten.insert(key.to_owned());
     }
 
-    pub(super) fn poll_write(&mut self) -> Option<RowWrite> {
+    pub(crate) fn poll_write(&mut self) -> Option<RowWrite> {
         std::iter::from_fn(|| self.writes.pop_front())
             .find(|(key, _)| !self.rewritten.contains(key))
     }
 
     /// Returns the keys of which a page has to be read now.
-    pub(super) fn poll_read<'a>(
+    pub(crate) fn poll_read<'a>(
         &mut self,
         now: Instant,
         uncommitted: impl Iterator<Item = &'a RowWrite>,
@@ -180,14 +180,14 @@ impl UpkeepPass {
         Some(keys)
     }
 
-    pub(super) fn fail_read(&mut self, now: Instant) {
+    pub(crate) fn fail_read(&mut self, now: Instant) {
         self.is_reading = false;
         self.retry_at = Some(now + RETRY_DELAY);
         self.writes.clear();
     }
 
     /// Turns a page into writes. Fails if a journal is damaged.
-    pub(super) fn finish_read(
+    pub(crate) fn finish_read(
         &mut self,
         address: &EntityAddress,
         page: RowPage,

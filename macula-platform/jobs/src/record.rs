@@ -139,6 +139,7 @@ pub(crate) enum CountedState {
 #[serde(default)]
 pub(crate) struct JobErasures {
     pub(crate) senders: BTreeMap<EntityAddress, SenderErasure>,
+    pub(crate) prefixes: Vec<PrefixErasure>,
     /// Key at which the pass over the jobs goes on; `None` between two passes.
     pub(crate) cursor: Option<String>,
     /// True if the pass waits for the end of a cancelled attempt.
@@ -147,18 +148,46 @@ pub(crate) struct JobErasures {
 
 impl JobErasures {
     pub(crate) fn is_empty(&self) -> bool {
-        self.senders.is_empty()
+        self.senders.is_empty() && self.prefixes.is_empty()
     }
 
     /// Returns the last deletion of a job's entity.
     pub(crate) fn of_entity(&self, job: &JobEntry) -> Option<SenderErasure> {
-        self.senders.get(job.entity()?).copied()
+        self.matching(job.entity()?).max_by_key(|erasure| erasure.last_id)
     }
 
-    /// Returns the deletion that has erased a job.
+    /// Returns a deletion that has erased a job: one of the current pass, if there is any.
     pub(crate) fn of(&self, job: &JobEntry) -> Option<SenderErasure> {
-        self.of_entity(job).filter(|erasure| job.id <= erasure.last_id)
+        let erasures = self.matching(job.entity()?).filter(|erasure| job.id <= erasure.last_id);
+        erasures.max_by_key(|erasure| erasure.phase == ErasurePhase::InPass)
     }
+
+    fn matching(&self, entity: &EntityAddress) -> impl Iterator<Item = SenderErasure> {
+        let prefixes = self.prefixes.iter().filter(move |it| it.entities.contains(entity));
+        prefixes.map(|it| it.erasure).chain(self.senders.get(entity).copied())
+    }
+}
+
+/// Entities whose ids have a prefix.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ErasedEntities {
+    pub(crate) prefix: String,
+    /// Empty for all kinds.
+    pub(crate) kinds: BTreeSet<String>,
+}
+
+impl ErasedEntities {
+    fn contains(&self, entity: &EntityAddress) -> bool {
+        entity.id().starts_with(&self.prefix)
+            && (self.kinds.is_empty() || self.kinds.contains(entity.kind()))
+    }
+}
+
+/// Deletion of a prefix, which gets no receipt.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PrefixErasure {
+    pub(crate) entities: ErasedEntities,
+    pub(crate) erasure: SenderErasure,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::cron::Cron;
 use crate::encoding::encoded_as_tuple;
 use crate::limits::{JOB_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
-use crate::record::{JobClaim, QueueOptions};
+use crate::record::{ErasedEntities, JobClaim, QueueOptions};
 use crate::rows::{JobDigest, JobEntry, decode, encode};
 use crate::status::{JobPosition, JobState};
 
@@ -43,6 +43,11 @@ pub(crate) enum Request {
     /// Deletes some jobs that do not run. The reply is the number of all jobs before that. The crate of entities sends this
     /// request when it deletes a tenant.
     Clear,
+    /// Begins to remove the jobs of entities. The reply is false if the queue has too many such deletions now. The crate of
+    /// entities sends this request and the next one when it deletes a prefix.
+    ErasePrefix(ErasedEntities),
+    /// The reply is true once that removal has ended.
+    IsErased(ErasedEntities),
     Pause(bool),
     Remove,
     /// The reply is a [`RebuildReply`]. An owner of release 0.3.0 refuses this as unsupported.

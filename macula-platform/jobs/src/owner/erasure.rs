@@ -9,13 +9,13 @@
 use std::collections::VecDeque;
 
 use macula_platform_entity::{
-    ERASURE_RECEIPT, EntityAddress, EntityMessage, ErasureReceipt, Error, InboxOrigin,
+    ERASURE_RECEIPT, EntityAddress, EntityMessage, ErasureReceipt, Error, InboxOrigin, check_name,
 };
 
 use super::lifecycle::discard;
 use super::txn::QueueTxn;
 use super::view::{MissingRows, QueueRows, StepStop};
-use crate::record::{ErasurePhase, JobErasures, SenderErasure};
+use crate::record::{ErasedEntities, ErasurePhase, JobErasures, PrefixErasure, SenderErasure};
 use crate::rows::{self, decode_jobs, encode};
 use crate::status::{JobPosition, JobState};
 
@@ -28,6 +28,12 @@ const PASS_TABLES: [(JobState, &str); 4] = [
 
 /// Maximum number of deletions in the record, which each request writes. Further ones wait as messages.
 const ERASURES_MAX: usize = 1_024;
+
+/// Maximum number of deletions of prefixes in the record.
+const PREFIXES_MAX: usize = 32;
+
+/// Maximum length of the prefix and the kinds of one of them, in bytes.
+const SELECTION_LEN_MAX: usize = 4 << 10;
 
 const PAGE_ROWS: usize = 64;
 
@@ -101,12 +107,16 @@ impl ErasureOperation {
 
         // No pass runs, so the deletions of the last one are complete.
         let erasures = &mut txn.record.erasures;
+        erasures.prefixes.retain(|it| it.erasure.phase != ErasurePhase::InPass);
         let complete =
             erasures.senders.extract_if(.., |_, it| it.phase == ErasurePhase::InPass).next();
         if let Some((sender, SenderErasure { stamp, .. })) = complete {
             send_receipt(txn, sender, ErasureReceipt { stamp, is_complete: true })?;
         } else {
             erasures.senders.values_mut().for_each(|it| it.phase = ErasurePhase::InPass);
+            for prefix in &mut erasures.prefixes {
+                prefix.erasure.phase = ErasurePhase::InPass;
+            }
             erasures.cursor = Some(rows::DEAD.to_owned());
         }
         Ok(true)
@@ -158,6 +168,28 @@ impl ErasureOperation {
         }
         Ok(!has_running)
     }
+}
+
+/// Erases all jobs that some entities have sent so far. The timer runs the pass. Returns false if the record has no space.
+pub(super) fn erase_prefix(txn: &mut QueueTxn, entities: ErasedEntities) -> Result<bool, Error> {
+    check_name("the prefix", &entities.prefix)?;
+    if encode(&entities).len() > SELECTION_LEN_MAX {
+        return Err(Error::Invalid("the deletion names too many kinds".to_owned()));
+    }
+
+    let prefixes = &mut txn.record.erasures.prefixes;
+    // A repeated deletion joins the first one, or a pass that outlasts its time limit would never end.
+    if prefixes.iter().any(|it| it.entities == entities) {
+        return Ok(true);
+    }
+    if prefixes.len() >= PREFIXES_MAX {
+        return Ok(false);
+    }
+
+    let erasure =
+        SenderErasure { last_id: txn.record.last_id, stamp: 0, phase: ErasurePhase::Queued };
+    prefixes.push(PrefixErasure { entities, erasure });
+    Ok(true)
 }
 
 fn send_receipt(

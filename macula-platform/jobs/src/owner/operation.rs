@@ -9,7 +9,7 @@ use super::admission::EnqueueOperation;
 use super::claims::PullOperation;
 use super::clearing::ClearOperation;
 use super::declaration::DeclarationTimes;
-use super::erasure::ErasureOperation;
+use super::erasure::{ErasureOperation, erase_prefix};
 use super::rebuild::RebuildOperation;
 use super::repair::{self, ChangeOperation};
 use super::timer::TimerOperation;
@@ -54,6 +54,12 @@ impl QueueOperation {
             Request::Change(repair, jobs) => Self::Change(ChangeOperation::new(repair, jobs)),
             Request::Rebuild => Self::Rebuild(RebuildOperation::begin(&mut txn.record)),
             Request::Erase(origin) => Self::Erase(ErasureOperation::begin(txn, origin)?),
+            Request::ErasePrefix(entities) => Self::Done(encode(&erase_prefix(txn, entities)?)),
+            Request::IsErased(entities) => {
+                let is_erased =
+                    txn.record.erasures.prefixes.iter().all(|it| it.entities != entities);
+                Self::Done(encode(&is_erased))
+            }
             Request::Declare(declaration) => {
                 let wait_ms = declared.declare(txn, declaration, now)?;
                 Self::Done(encode(&wait_ms))

@@ -178,6 +178,21 @@ async fn deletion_frees_the_once_keys_of_the_jobs_that_it_removes() {
     assert_eq!(cluster.runs(|run| run.token), [1, 2]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn deletion_of_a_prefix_removes_the_jobs_of_entities_without_a_record() {
+    let cluster = start().await;
+    delayed(1).place(&cluster.jobs, "acme/a").await.unwrap();
+    Submission { omits_report: false, ..delayed(2) }.place(&cluster.jobs, "acme/a").await.unwrap();
+    delayed(3).place(&cluster.jobs, "zeta/a").await.unwrap();
+    cluster.until(|it| it.delayed == 3).await;
+    cluster.nodes.memory.rows.lock().remove("state/order/acme/a").unwrap();
+
+    assert_eq!(cluster.nodes.caller.delete_tenant("acme").await, Ok(0));
+    let end = settled(&cluster).await;
+    let left = end.jobs(rows::DELAYED).map(|(_, job)| job.entity().cloned());
+    assert_eq!(left.collect::<Vec<_>>(), [Some(order("zeta/a"))]);
+}
+
 #[test]
 fn body_of_an_erasure_is_a_request_of_earlier_releases() {
     assert_eq!(Request::Wait.message().body, encode(&"wait"));

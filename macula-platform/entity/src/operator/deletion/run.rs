@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::wire;
+use serde::Serialize;
 use tokio::time::{sleep, timeout_at};
 
 use super::search::{EntitySelection, PrefixSearch, is_unfinished};
 use super::unhosted;
-use crate::address::EntityAddress;
-use crate::client::EntityClient;
+use crate::address::{EntityAddress, QUEUE_KIND};
+use crate::client::{EntityClient, EntityRequest};
 use crate::error::Error;
 use crate::operator::stored::read_record;
 use crate::placement::table::PlacementTable;
@@ -69,6 +70,21 @@ pub(super) type DeletionObserver = Box<dyn FnMut(&DeletionProgress) + Send>;
 pub(super) enum DeletionTarget {
     One(EntityAddress),
     Prefix(EntitySelection),
+}
+
+/// Requests of the crate of jobs that a deletion sends.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum QueueDeletionRequest<'a> {
+    Clear,
+    ErasePrefix(&'a EntitySelection),
+    IsErased(&'a EntitySelection),
+}
+
+impl QueueDeletionRequest<'_> {
+    fn message(&self) -> EntityMessage {
+        EntityMessage { name: "macula.queue".to_owned(), body: encode(self) }
+    }
 }
 
 /// Findings of one pass.
@@ -170,6 +186,65 @@ impl DeletionRun {
     async fn delete_all(&mut self, selection: &EntitySelection) -> Result<(), Error> {
         selection.check(&self.runtime).await?;
 
+        Box::pin(self.delete_entities(selection)).await?;
+        if Box::pin(self.erase_jobs(selection)).await? {
+            // Reports may have created entities meanwhile.
+            Box::pin(self.delete_entities(selection)).await?;
+        }
+        Ok(())
+    }
+
+    /// Has all queues remove the jobs of the entities, because no record may name the queue. Returns false if none was asked.
+    async fn erase_jobs(&mut self, selection: &EntitySelection) -> Result<bool, Error> {
+        if self.runtime.check_kind_access(QUEUE_KIND).is_err() {
+            return Ok(false);
+        }
+        let Some(search) = PrefixSearch::begin(&self.runtime, selection).await? else {
+            return Ok(false);
+        };
+        let queues = search.into_queues().await?;
+
+        // The queues work at the same time, and one that fails does not stop the others.
+        let mut result = Ok(!queues.is_empty());
+        let erase = QueueDeletionRequest::ErasePrefix(selection).message();
+        for queue in &queues {
+            if let Err(error) = self.ask_until_true(queue, &erase).await {
+                result = Err(error);
+            }
+        }
+        let has_asked = result?;
+
+        let is_erased = QueueDeletionRequest::IsErased(selection).message();
+        for queue in &queues {
+            self.ask_until_true(queue, &is_erased).await?;
+        }
+        Ok(has_asked)
+    }
+
+    async fn ask_until_true(
+        &mut self,
+        queue: &EntityAddress,
+        message: &EntityMessage,
+    ) -> Result<(), Error> {
+        self.has_effect = true;
+        self.progress.waiting_for = Some(describe_wait(queue));
+        loop {
+            let request = EntityRequest {
+                to: queue.clone(),
+                message: message.clone(),
+                once: None,
+                timeout: QUEUE_TIMEOUT,
+            };
+            let reply =
+                Box::pin(EntityClient::new(&self.runtime).call_with_retries(None, request)).await?;
+            if reply == encode(&true) {
+                return Ok(());
+            }
+            self.pause(Some(describe_wait(queue))).await;
+        }
+    }
+
+    async fn delete_entities(&mut self, selection: &EntitySelection) -> Result<(), Error> {
         let mut passes = 0;
         while let Some(search) = PrefixSearch::begin(&self.runtime, selection).await? {
             let DeletionPass { found, waiting_for, failures } = Box::pin(self.pass(search)).await?;
@@ -254,8 +329,8 @@ impl DeletionRun {
 
     /// Deletes the jobs of a queue that do not run. Returns true if the queue had any job.
     async fn clear_queue(&mut self, queue: &EntityAddress) -> Result<bool, Error> {
-        // The request is `Clear` of the crate of jobs. The reply is the number of jobs before it.
-        let message = EntityMessage { name: "macula.queue".to_owned(), body: encode(&"clear") };
+        // The reply is the number of jobs before the request.
+        let message = QueueDeletionRequest::Clear.message();
         self.has_effect = true;
 
         let mut earlier = None;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use macula_core::wire;
+use serde::Serialize;
 
 use crate::address::{EntityAddress, QUEUE_KIND, check_kind, check_name};
 use crate::error::Error;
@@ -26,8 +27,8 @@ use crate::{compat, rows, service};
 /// Time for which a search waits for a page of the volatile entities of a host.
 const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Entities whose ids have a prefix.
-#[derive(Debug)]
+/// Entities whose ids have a prefix. Queues decode this as `ErasedEntities`.
+#[derive(Debug, Serialize)]
 pub(super) struct EntitySelection {
     prefix: String,
     /// Empty for all kinds.
@@ -148,6 +149,24 @@ impl PrefixSearch {
             Some(TraceSource::Records { kind, from }) => self.read_records(kind, from).await,
         };
         page.map(Some)
+    }
+
+    /// Returns all queues that have rows, whatever their names are.
+    pub(super) async fn into_queues(mut self) -> Result<Vec<EntityAddress>, Error> {
+        self.prefix.clear();
+        let records =
+            TraceSource::Records { kind: QUEUE_KIND.to_owned(), from: rows::states(QUEUE_KIND) };
+        self.sources = VecDeque::from([records]);
+
+        let mut queues = Vec::new();
+        while let Some(page) = self.next_page().await? {
+            queues.extend(page.live);
+        }
+        if !queues.is_empty() {
+            // This fails beside a host that would ignore the deletion.
+            owners(&self.table, QUEUE_KIND)?;
+        }
+        Ok(queues)
     }
 
     /// Counts the entities with content, by kind.

@@ -183,7 +183,7 @@ fn names_len(to: &EntityAddress, once: Option<&str>, user: Option<&str>) -> usiz
 }
 
 impl CallAttempt {
-    pub(crate) const fn new(to: EntityAddress, message: EntityMessage, id: EntityCallId) -> Self {
+    pub(crate) fn new(to: EntityAddress, message: EntityMessage, id: EntityCallId) -> Self {
         Self {
             to,
             message,

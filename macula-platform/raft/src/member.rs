@@ -147,13 +147,9 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
         let mut tasks = JoinSet::new();
         let volume = VolumeMonitor::spawn(&mut tasks, &raft, &log, &machine, Arc::clone(&storage));
-        tasks.spawn(compaction::run(
-            raft.clone(),
-            log.clone(),
-            machine.clone(),
-            volume.clone(),
-            config,
-        ));
+        let compaction =
+            compaction::run(raft.clone(), log.clone(), machine.clone(), volume.clone(), config);
+        tasks.spawn(compaction);
         tasks.spawn(machine.snapshots().clone().reclaim_when_released());
         tasks.spawn(step_down::run(raft.clone(), network.clone()));
         tasks.spawn(report_metrics(raft.clone(), log, server.clone()));

@@ -1,5 +1,6 @@
 //! Addresses of entities, and the function that maps them to shards.
 
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 use macula_core::path::{self, ChildId};
@@ -17,7 +18,7 @@ pub const QUEUE_KIND: &str = "macula-jobs";
 
 /// Kind and id of an entity. Its text is `KIND/ID`.
 #[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display,
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
 )]
 #[display("{}/{}", self.kind(), self.id)]
 #[serde(try_from = "String", into = "String")]
@@ -181,6 +182,13 @@ pub fn check_name(what: &str, name: &str) -> Result<(), Error> {
         return Err(Error::Invalid(format!("{what} has a control character: {name:?}")));
     }
     Ok(())
+}
+
+impl Hash for EntityAddress {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        // Each step of a call looks its entity up. The shard follows from the id, and only a few kinds share an id.
+        self.id.hash(state);
+    }
 }
 
 impl From<EntityAddress> for String {

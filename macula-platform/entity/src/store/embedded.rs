@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use macula_platform_store::kv::command::{
     Compare, KeyValue, KvRejection, Txn, TxnCondition, TxnOp,
 };
@@ -39,6 +39,23 @@ fn rows_of(items: Vec<(Bytes, KeyValue)>, has_more: bool) -> RowPage {
         (String::from_utf8_lossy(key).into_owned(), item.value)
     });
     RowPage { rows: rows.collect(), has_more }
+}
+
+/// Buffer that the keys of a commit share. A key with its own buffer takes one allocation, and its first clone another.
+struct CommitKeys(BytesMut);
+
+impl CommitKeys {
+    fn new(commit: &StoreCommit) -> Self {
+        let fences = commit.fences.iter().map(|(fence, _)| ROW_FENCES.len() + fence.len());
+        let rows = commit.writes.iter().map(|(key, _)| HOSTED_ROWS.len() + key.len());
+        Self(BytesMut::with_capacity(fences.chain(rows).sum()))
+    }
+
+    fn key_of(&mut self, prefix: &str, key: &str) -> Bytes {
+        self.0.extend_from_slice(prefix.as_bytes());
+        self.0.extend_from_slice(key.as_bytes());
+        self.0.split().freeze()
+    }
 }
 
 impl From<kv::Error> for EntityStoreError {
@@ -106,20 +123,21 @@ impl EntityStore for EmbeddedStore {
     }
 
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
+        let mut keys = CommitKeys::new(&commit);
         let conditions = commit.fences.iter().map(|(fence, epoch)| TxnCondition {
-            key: key_of(ROW_FENCES, fence),
+            key: keys.key_of(ROW_FENCES, fence),
             holds: Compare::ModifiedAt(*epoch),
         });
         let deletion = TxnCondition { key: ROW_DELETION.into(), holds: Compare::Absent };
         // A transaction with the most conditions is refused by a full store, and its entities then commit one by one.
         let marks_deletion = commit.is_deletion && commit.fences.len() < OPS_MAX;
-        let conditions = conditions.chain(marks_deletion.then_some(deletion));
+        let conditions = conditions.chain(marks_deletion.then_some(deletion)).collect();
 
         let then = commit.writes.into_iter().map(|(key, value)| match value {
-            Some(value) => TxnOp::Put { key: key_of(HOSTED_ROWS, &key), value, lease: None },
-            None => TxnOp::Delete(key_of(HOSTED_ROWS, &key)),
+            Some(value) => TxnOp::Put { key: keys.key_of(HOSTED_ROWS, &key), value, lease: None },
+            None => TxnOp::Delete(keys.key_of(HOSTED_ROWS, &key)),
         });
-        let txn = Txn { conditions: conditions.collect(), then: then.collect(), ..Txn::default() };
+        let txn = Txn { conditions, then: then.collect(), ..Txn::default() };
         Box::pin(async move {
             let held = self.0.blind_txn(txn).await?;
             if held { Ok(()) } else { Err(EntityStoreError::Fenced) }

@@ -17,7 +17,9 @@ pub use entity_keys::{
     HOSTED_ROWS, PLACEMENT, ROW_DELETION, ROW_FENCES, ROW_STORE, row_access_name,
     row_access_pattern,
 };
-pub(super) use entity_keys::{KeyUse, QUOTA_NAME, check_access, names_other_store};
+pub(super) use entity_keys::{
+    KeyUse, QUOTA_NAME, check_access, has_access_rules, names_other_store,
+};
 
 /// Returns true if a key is a hosted row. The keys of the placement are not.
 pub(super) fn is_row(key: &[u8]) -> bool {

@@ -81,6 +81,11 @@ pub(in crate::kv) fn names_other_store(item: &KeyValue) -> bool {
     item.decode::<EntityStoreName>().is_ok_and(|store| store.name != "embedded")
 }
 
+/// Returns true if access rules name entities. Otherwise [`check_access`] allows everything.
+pub(in crate::kv) fn has_access_rules(caller: &Caller) -> bool {
+    caller.rights().is_some_and(|rights| rights.has_rules_for(ENTITY_SERVICE))
+}
+
 /// Checks keys against the rules for the entities to which they belong. A caller that `votes` has all data anyway.
 pub(in crate::kv) fn check_access(
     caller: &Caller,

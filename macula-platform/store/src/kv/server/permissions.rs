@@ -151,6 +151,10 @@ fn check_reserved_write(
                 caller.check_operation(cluster_change(member, caller))?;
             }
 
+            // Only the rules need the search for the key, which each row of each commit would pay for.
+            if !hosted_rows::has_access_rules(caller) {
+                return Ok(());
+            }
             let is_new = is_put && member.state().item(key).is_none();
             let usage = if is_new { KeyUse::Create } else { KeyUse::Change };
             let path = PartPath::One(hosted_rows::checked_key(txn, op));

@@ -372,13 +372,14 @@ impl State {
     /// Stores or deletes a key, and updates its lease, the sizes and the events. Returns its earlier version.
     fn change(&mut self, item: StoredItem) -> Option<StoredItem> {
         let before = self.items.apply(&item);
-        let is_deletion = item.is_deletion();
+        let view = item.view();
+        let is_deletion = view.version == 0;
         if before.is_none() && is_deletion {
             return None;
         }
 
         let old_lease = before.as_ref().and_then(|before| before.view().lease);
-        let new_lease = item.view().lease;
+        let new_lease = view.lease;
         if old_lease != new_lease {
             self.update_lease_keys(old_lease, |keys| drop(keys.remove(item.key())));
             self.update_lease_keys(new_lease, |keys| {
@@ -386,7 +387,7 @@ impl State {
             });
         }
 
-        let len = size(item.len());
+        let len = size(item.key().len() + view.value.len());
         self.len = self.len.saturating_sub(size(before.as_ref().map_or(0, StoredItem::len)));
         if !is_deletion {
             self.len += len;

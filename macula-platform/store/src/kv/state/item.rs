@@ -79,7 +79,8 @@ impl StoredItem {
     }
 
     pub(super) fn revision(&self) -> Revision {
-        self.view().modified
+        let (_key, mut fields) = self.0.split();
+        fields.try_get_u64().unwrap_or(0)
     }
 
     pub(super) fn is_deletion(&self) -> bool {

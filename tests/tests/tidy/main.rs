@@ -16,7 +16,7 @@ use macula_tests::sources::{Source, none, sources, top};
 const CODE_LINES_MAX: usize = 800;
 
 /// Modules without IO, clock, `async` and randomness of their own.
-const PURE_MODULES: [&str; 52] = [
+const PURE_MODULES: [&str; 53] = [
     "macula-workload/gateway/src/proto.rs",
     "macula-platform/store/src/consensus/joining/decision.rs",
     "macula-platform/store/src/consensus/joining/proto.rs",

@@ -223,7 +223,8 @@ where
     fn changed(&self) -> Result<BTreeMap<String, Option<Bytes>>, Error> {
         let keys = (self.start.as_ref(), self.end.as_ref());
         let content = self.map.0.lock();
-        let changed = content.changed.iter().filter(|(key, _)| RangeBounds::<String>::contains(&keys, *key));
+        let changed =
+            content.changed.iter().filter(|(key, _)| RangeBounds::<String>::contains(&keys, *key));
         changed.map(|(key, entry)| Ok((key.clone(), encode_change(entry.as_ref())?))).collect()
     }
 

@@ -136,7 +136,7 @@ impl LabelQuery {
         let LabelPage { rows: found, next, is_partial } = self.run().await?;
         let mut rows = Vec::with_capacity(found.len());
         for LabelRow { id, parts, summary } in found {
-            match wire::decode(if summary.is_empty() { NIL } else { &*summary }) {
+            match wire::decode(if summary.is_empty() { NIL } else { &summary }) {
                 Ok(summary) => rows.push(LabelRow { id, parts, summary }),
                 Err(_) if is_partial => {}
                 Err(error) => {

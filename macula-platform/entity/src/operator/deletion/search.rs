@@ -264,7 +264,7 @@ impl PrefixSearch {
 
             match EntityRecord::from_row(row) {
                 Ok(record) if record.has_content() || record.keyed_replies_len() > 0 => {
-                    page.live.push(address)
+                    page.live.push(address);
                 }
                 Ok(record) if is_unfinished(&record) => page.unfinished.push(address),
                 // The record only stops retries of earlier calls, and expires.

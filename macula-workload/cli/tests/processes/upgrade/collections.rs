@@ -144,9 +144,9 @@ fn deploy_can_be_rolled_back_until_the_last_old_host_has_left() {
     }
     let logs = cluster.logs(&["--references"]);
     assert!(logs.iter().any(|log| log.is_array()) && !logs.iter().any(|log| log.is_string()));
-    for index in 0..2 {
+    for (index, voter) in VOTERS.iter().enumerate().take(2) {
         cluster.start_old(index);
-        until_done(&cluster.folders, VOTERS[index], &["status"]);
+        until_done(&cluster.folders, voter, &["status"]);
     }
     cluster.write_all();
     assert_eq!(cluster.logs(&[]), logs);

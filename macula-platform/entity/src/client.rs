@@ -150,10 +150,10 @@ impl<'a> EntityClient<'a> {
     ) -> Result<Bytes, Error> {
         self.runtime.check_access(&to)?;
         let id = EntityCallId { client: self.runtime.0.parts.client, serial: IDEMPOTENT_SERIAL };
-        let attempt = CallAttempt::new(to, message, id);
+        let mut attempt = CallAttempt::new(to, message, id);
         let began = TokioClock.now();
         attempt.check()?;
-        self.attempts(attempt, began, deadline_after(began, timeout)).await
+        self.attempts(&mut attempt, began, deadline_after(began, timeout)).await
     }
 
     pub(crate) async fn call_with_retries(
@@ -166,7 +166,7 @@ impl<'a> EntityClient<'a> {
 
         // Within a handler, the call continues the chain of that handler, and ends with its call.
         let (chain, outer_deadline) =
-            CALLER.try_with(|turn| (turn.chain.clone(), turn.deadline)).unwrap_or_default();
+            CALLER.try_with(|turn| (turn.chain(), turn.deadline)).unwrap_or_default();
         if let Some(first) = chain.iter().position(|waiting| *waiting == to) {
             return Err(Error::Cycle(
                 chain.iter().skip(first).chain([&to]).map(ToString::to_string).collect(),
@@ -192,7 +192,7 @@ impl<'a> EntityClient<'a> {
         let id = session.map_or(ticket.id, |session| session.id);
         let done_below = session.map_or(ticket.done_below, |session| session.done_below);
         let caller = chain.last().cloned();
-        let attempt = CallAttempt {
+        let mut attempt = CallAttempt {
             done_below,
             once,
             chain,
@@ -203,7 +203,7 @@ impl<'a> EntityClient<'a> {
         let deadline = if is_retry { deadline.min(began + RETRY_WINDOW) } else { deadline };
         attempt.check()?;
 
-        let attempts = pin!(self.attempts(attempt, began, deadline));
+        let attempts = pin!(self.attempts(&mut attempt, began, deadline));
         match caller {
             None => attempts.await,
             Some(caller) => tokio::select! {
@@ -217,7 +217,7 @@ impl<'a> EntityClient<'a> {
     /// Repeats a call until it has an outcome. Once an attempt may have had an effect, giving up is [`Error::Unknown`].
     async fn attempts(
         self,
-        mut attempt: CallAttempt,
+        attempt: &mut CallAttempt,
         began: Instant,
         mut deadline: Instant,
     ) -> Result<Bytes, Error> {
@@ -231,7 +231,7 @@ impl<'a> EntityClient<'a> {
                 Ok(claim) => {
                     let left = deadline.saturating_duration_since(sent);
                     attempt.timeout_ms = millis(left.saturating_sub(margin));
-                    self.attempt(&attempt, claim, &mut view, deadline).await
+                    self.attempt(attempt, claim, &mut view, sent, deadline).await
                 }
                 Err(Error::Unavailable(reason)) => Response::Retry { reason, may_have_run: false },
                 Err(error) => Response::Refused(error),
@@ -308,12 +308,15 @@ impl<'a> EntityClient<'a> {
         attempt: &CallAttempt,
         claim: ShardClaim,
         view: &mut watch::Receiver<TableView>,
+        sent: Instant,
         deadline: Instant,
     ) -> Response {
         let silence = async {
-            while TokioClock.now() + REFRESH_DELAY < deadline {
-                tokio::time::sleep(REFRESH_DELAY).await;
+            let mut refresh_at = sent + REFRESH_DELAY;
+            while refresh_at < deadline {
+                sleep_until(refresh_at.into()).await;
                 self.runtime.0.directory.refresh();
+                refresh_at = TokioClock.now() + REFRESH_DELAY;
             }
             sleep_until(deadline.into()).await;
         };

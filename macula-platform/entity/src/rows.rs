@@ -24,7 +24,11 @@ pub(crate) use crate::store::keys::{after, end_of};
 pub(crate) const TABLES: [&str; 5] = ["due/", "inbox/", "label/", "reply/", "state/"];
 
 pub(crate) fn fence(shard: &ShardId) -> String {
-    format!("{}/{:03}", shard.kind, shard.number)
+    // A commit has nearly one fence for each entity, and `format!` would allocate twice.
+    let mut fence = String::with_capacity(shard.kind.len() + "/000".len());
+    fence.extend([&*shard.kind, "/"]);
+    fence.extend([100_u8, 10, 1].map(|unit| char::from(b'0' + shard.number / unit % 10)));
+    fence
 }
 
 pub(crate) fn states(kind: &str) -> String {

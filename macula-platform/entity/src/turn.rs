@@ -170,9 +170,17 @@ tokio::task_local! {
 
 #[derive(Debug)]
 pub(crate) struct CallingTurn {
-    /// Entities that wait for the calls of this handler. The last one is its own.
-    pub(crate) chain: Vec<EntityAddress>,
+    pub(crate) address: EntityAddress,
+    /// Entities that wait for this turn.
+    pub(crate) callers: Vec<EntityAddress>,
     pub(crate) deadline: Option<Instant>,
+}
+
+impl CallingTurn {
+    /// Returns the entities that wait for the calls of this handler. The last one is its own.
+    pub(crate) fn chain(&self) -> Vec<EntityAddress> {
+        self.callers.iter().chain([&self.address]).cloned().collect()
+    }
 }
 
 /// Means of a handler to wait for the commit of all earlier requests of its entity.

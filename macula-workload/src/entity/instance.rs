@@ -171,7 +171,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
 
             let mut cx = EntityContext::new(
                 kind.runtime.clone(),
-                address.clone(),
+                turn.address,
                 Arc::clone(&kind.provided),
                 turn.attempt,
                 turn.barrier,
@@ -191,7 +191,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
 
             let overwrites = *cx.overwrites_state.get_mut();
             let change =
-                state.take_change(overwrites).map_err(|error| unencodable(address, &error))?;
+                state.take_change(overwrites).map_err(|error| unencodable(&cx.address, &error))?;
             self.decoded = Some(state);
             Ok(TurnOutcome { reply, state: change, actions: cx.actions.into_inner() })
         })

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
-use macula_core::clock::{Clock as _, TokioClock, format_duration};
+use macula_core::clock::{Clock as _, TokioClock, deadline_after, format_duration};
 use macula_core::supervision::{
     AdminError, ChildKey, ChildSpec, Handle, LocalMessage, PlainActor, Shutdown, StartedChild,
     Worker, impl_actor,
@@ -12,7 +12,7 @@ use macula_core::supervision::{
 use macula_core::wire;
 use ractor::{ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout_at};
 
 use super::reports::ActorReports;
 use crate::address::EntityAddressInternals as _;
@@ -107,11 +107,13 @@ impl EntityActor {
         let began = TokioClock.now();
         let limit = self.kind.options.handler_timeout;
 
-        let mut chain = std::mem::take(&mut turn.chain);
-        chain.push(turn.address.clone());
-        let handler = CALLER
-            .scope(CallingTurn { chain, deadline: turn.deadline }, self.outcome(turn, instance));
-        let Ok(result) = timeout(limit, handler).await else {
+        let calling = CallingTurn {
+            address: turn.address.clone(),
+            callers: std::mem::take(&mut turn.chain),
+            deadline: turn.deadline,
+        };
+        let handler = CALLER.scope(calling, self.outcome(turn, instance));
+        let Ok(result) = timeout_at(deadline_after(began, limit).into(), handler).await else {
             // The error ends the actor, and the report of its exit fails the turn.
             return Err(
                 format!("the handler has not finished within {}", format_duration(limit)).into()
@@ -121,7 +123,7 @@ impl EntityActor {
         self.kind.duration.record(TokioClock.now().saturating_duration_since(began));
         let counter = if result.is_ok() { &self.kind.succeeded } else { &self.kind.failed };
         counter.increment(1);
-        self.report(ActorEvent::Finished(number, result.map(Box::new)));
+        self.report(ActorEvent::Finished(number, result));
         Ok(())
     }
 
@@ -130,14 +132,14 @@ impl EntityActor {
         &self,
         turn: Box<EntityTurn>,
         instance: &mut dyn EntityInstance,
-    ) -> Result<TurnOutcome, Error> {
+    ) -> Result<Box<TurnOutcome>, Error> {
         let behavior = &*self.kind.behavior;
         let address = &self.id.address;
         let before = turn.state.clone();
         let labels = |state| labels_of(behavior, address, state);
 
         if turn.message.name == RELABEL_REQUEST {
-            let mut outcome = TurnOutcome::default();
+            let mut outcome = Box::<TurnOutcome>::default();
             let suspects = wire::decode(&turn.message.body);
             outcome.actions.suspect_labels = check_labels(suspects.unwrap_or_default())?;
             outcome.actions.labels = Some(labels(before)?);

@@ -100,17 +100,21 @@ impl TurnCollections {
     pub(crate) fn scope(
         self,
         handler: impl Future<Output = Result<TurnOutcome, Error>>,
-    ) -> impl Future<Output = Result<TurnOutcome, Error>> {
+    ) -> impl Future<Output = Result<Box<TurnOutcome>, Error>> {
         TURN.scope(self.into(), async {
-            let result = handler.await;
+            // An outcome is large, and moves many times on its way to a commit.
+            let result = handler.await.map(Box::new);
             TURN.with(|turn| turn.borrow_mut().finish(result))
         })
     }
 
-    fn finish(&mut self, result: Result<TurnOutcome, Error>) -> Result<TurnOutcome, Error> {
+    fn finish(
+        &mut self,
+        result: Result<Box<TurnOutcome>, Error>,
+    ) -> Result<Box<TurnOutcome>, Error> {
         match self.failure.take().map(|failure| *failure) {
             // The handler may have taken the failed read for an absent entry, so even its success does not count.
-            Some(Error::Unavailable(reason)) => return Ok(TurnOutcome::interrupted(reason)),
+            Some(Error::Unavailable(reason)) => return Ok(TurnOutcome::interrupted(reason).into()),
             Some(error) => return Err(error),
             None => {}
         }

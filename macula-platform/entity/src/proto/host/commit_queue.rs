@@ -107,6 +107,9 @@ fn take_group(
 ) -> (GroupCommit, StoreCommit) {
     let mut group = GroupCommit::default();
     let mut commit = StoreCommit { is_deletion: true, ..StoreCommit::default() };
+    let expected = queue.len().min(entities_max);
+    group.entities.reserve(expected);
+    commit.writes.reserve(expected);
     let mut len = 0;
 
     while group.entities.len() < entities_max

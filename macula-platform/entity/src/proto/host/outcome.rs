@@ -56,7 +56,7 @@ impl ShardHost {
                     None => host.outputs.push_back(Output::Respond(barrier, Response::Accepted)),
                 },
                 ActorEvent::Finished(number, result) if unfinished == Some(number) => {
-                    host.set_result(now, address, activation, result.map(|outcome| *outcome));
+                    host.set_result(now, address, activation, result);
                 }
                 ActorEvent::Finished(..) => {}
                 ActorEvent::Exited(reason) => {
@@ -82,7 +82,7 @@ impl ShardHost {
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
-        mut result: Result<TurnOutcome, Error>,
+        mut result: Result<Box<TurnOutcome>, Error>,
     ) {
         let Some(turn) = activation.running.take() else { return };
         if let Some(reason) = result.as_mut().ok().and_then(|it| it.actions.interruption.take()) {
@@ -405,7 +405,9 @@ impl ShardHost {
     ) {
         let Some(mut group) = self.commits.finish(number) else { return };
         let was_shared = group.entities.len() > 1;
-        group.entities.retain(|id| self.activations.current(id).is_some());
+        if result.is_err() {
+            group.entities.retain(|id| self.activations.current(id).is_some());
+        }
 
         match result {
             Ok(()) => self.release(now, &group.entities),
@@ -443,8 +445,9 @@ impl ShardHost {
     /// Sends the replies, publications and notifications that have waited for a commit.
     fn release(&mut self, now: Instant, entities: &[ActivationId]) {
         let mut receivers = Vec::new();
-        for ActivationId { address, .. } in entities {
-            self.change(now, address, |host, activation| {
+        for id in entities {
+            let address = &id.address;
+            self.change_current(now, id, |host, activation| {
                 let Some(changes) = activation.committing.take() else { return };
                 host.quotas.settle(address, changes.growth, true);
                 if let Some(pass) = &mut activation.upkeep {

@@ -19,7 +19,7 @@ pub(super) type TurnResult = Result<TurnChanges, Error>;
 
 #[derive(Debug)]
 pub(super) struct TurnChanges {
-    pub(super) outcome: TurnOutcome,
+    pub(super) outcome: Box<TurnOutcome>,
     /// Reminders after the turn, if they differ from those before.
     reminders: Option<BTreeMap<String, ReminderEntry>>,
     is_volatile: bool,
@@ -42,7 +42,7 @@ impl TurnChanges {
         address: &EntityAddress,
         activation: &Activation,
         source: &TurnSource,
-        mut outcome: TurnOutcome,
+        mut outcome: Box<TurnOutcome>,
         is_volatile: bool,
         wall_ms: u64,
     ) -> Result<Self, Error> {
@@ -113,7 +113,7 @@ impl TurnChanges {
     }
 
     fn check(&self, address: &EntityAddress, source: &TurnSource) -> Result<(), Error> {
-        let TurnOutcome { state, actions, .. } = &self.outcome;
+        let TurnOutcome { state, actions, .. } = &*self.outcome;
         let has_effects = self.has_rows || state.is_some() || !actions.publications.is_empty();
         if let Some(call) = source.call()
             && call.attempt.follower.is_some()
@@ -179,7 +179,7 @@ impl TurnChanges {
         activation: &mut Activation,
         wall_ms: u64,
     ) -> Vec<(String, bytes::Bytes)> {
-        let TurnOutcome { state, actions, .. } = self.outcome;
+        let TurnOutcome { state, actions, .. } = *self.outcome;
         for (to, message) in actions.messages {
             let (stamp, value) = activation.record_mut().next_message(message, wall_ms);
             activation.pending.rows.push((rows::message(&to, stamp, address), Some(value)));

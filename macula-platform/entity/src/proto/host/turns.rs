@@ -104,23 +104,27 @@ impl ShardHost {
         let id = ActivationId { address: address.clone(), number: activation.number };
         let wall_ms = self.wall_ms(now);
         if activation.load == LoadPhase::Done {
-            self.advance_upkeep(now, &id, activation);
+            self.advance_upkeep(now, wall_ms, &id, activation);
             while activation.running.is_none()
                 && activation.pending.has_capacity()
-                && self.start_turn(now, &id, activation)
+                && self.start_turn(now, wall_ms, &id, activation)
             {}
             self.cancel_call_starts(address, activation);
             self.large_states.observe(address, activation.record().data_len());
         }
-        if self.shards.open_epoch(address.shard()).is_some() {
-            self.read(now, &id, activation);
-        }
+        self.read(now, wall_ms, &id, activation);
 
         self.schedule(now, wall_ms, address, activation)
     }
 
     /// Continues the work on an entity's rows that its record asks for.
-    fn advance_upkeep(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) {
+    fn advance_upkeep(
+        &mut self,
+        now: Instant,
+        wall_ms: u64,
+        id: &ActivationId,
+        activation: &mut Activation,
+    ) {
         let urgent = UpkeepTask::urgent(activation.record());
         // The running turn is still writing its journal.
         if urgent.is_some() && activation.running.is_some() {
@@ -131,7 +135,6 @@ impl ShardHost {
             .upkeep
             .take_if(|pass| !pass.is_reading() && urgent.is_some_and(|task| task != pass.task));
 
-        let wall_ms = self.wall_ms(now);
         let mut last = None;
         loop {
             let mut pass = match activation.upkeep.take() {
@@ -267,9 +270,19 @@ impl ShardHost {
         }
     }
 
-    /// Reads the record and the inbox, as far as that is necessary.
-    fn read(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) {
-        if activation.load == LoadPhase::NotRequested {
+    /// Reads the record and the inbox, as far as that is necessary and the shard has an epoch.
+    fn read(&mut self, now: Instant, wall_ms: u64, id: &ActivationId, activation: &mut Activation) {
+        // A reminder or the expiry waits for earlier messages, whose notification may be late or lost.
+        let inbox = &activation.inbox;
+        let awaits_inbox = |at_ms| at_ms <= wall_ms && inbox.may_have_message_before(at_ms);
+        let needs_inbox =
+            inbox.has_unread() || activation.record().deadlines_ms().any(awaits_inbox);
+        let needs_record = activation.load == LoadPhase::NotRequested;
+        if !(needs_record || needs_inbox) || self.shards.open_epoch(id.address.shard()).is_none() {
+            return;
+        }
+
+        if needs_record {
             activation.load = LoadPhase::Requested;
             self.outputs.push_back(Output::Load(id.clone()));
             // The actor starts during the read.
@@ -278,14 +291,8 @@ impl ShardHost {
             }
         }
 
-        // A reminder or the expiry waits for earlier messages, whose notification may be late or lost.
-        let wall_ms = self.wall_ms(now);
-        let inbox = &activation.inbox;
-        let awaits_inbox = |at_ms| at_ms <= wall_ms && inbox.may_have_message_before(at_ms);
-        let needs_read = inbox.has_unread() || activation.record().deadlines_ms().any(awaits_inbox);
-
         // Before a removal is committed, a read could return the handled message again.
-        if needs_read
+        if needs_inbox
             && !activation.has_uncommitted_removal()
             && activation.inbox.start_read(now, wall_ms)
         {
@@ -339,8 +346,13 @@ impl ShardHost {
     }
 
     /// Starts the next turn, or settles a request without one. Returns false if nothing could be done.
-    fn start_turn(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) -> bool {
-        let wall_ms = self.wall_ms(now);
+    fn start_turn(
+        &mut self,
+        now: Instant,
+        wall_ms: u64,
+        id: &ActivationId,
+        activation: &mut Activation,
+    ) -> bool {
         // A host whose clock was behind may have moved reminders to earlier times. That is undone before work is chosen,
         // because those reminders would run too early.
         activation.change_reminders(|record| self.clock.restore(record, wall_ms));
@@ -663,7 +675,7 @@ impl ShardHost {
     ) {
         activation.running =
             Some(CurrentTurn { number: 0, source: TurnSource::Call(call), result: None });
-        self.set_result(now, address, activation, result);
+        self.set_result(now, address, activation, result.map(Box::new));
         self.finish_turn(now, address, activation);
     }
 

@@ -30,6 +30,11 @@ impl EntityRecord {
         labels: StateLabels,
         suspects: &EntityLabels,
     ) -> Vec<(String, Option<Bytes>)> {
+        if self.labels == labels.values && self.summaries == labels.summaries && suspects.is_empty()
+        {
+            return Vec::new();
+        }
+
         let changed = self.changed_labels(&labels);
         self.labels = labels.values;
         self.summaries = labels.summaries;

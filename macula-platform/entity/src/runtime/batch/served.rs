@@ -170,7 +170,9 @@ impl ServedBatch {
     /// Takes the outcomes for one response, the short ones first. Returns also whether more will follow.
     fn take(&self, len_max: usize) -> (Vec<(usize, Response)>, bool) {
         let mut state = self.state.lock();
-        state.ready.sort_by_key(|(_, response)| excess(len_of(response)));
+        if state.held_len > 0 {
+            state.ready.sort_by_key(|(_, response)| excess(len_of(response)));
+        }
         let mut count = 0;
         let mut total_len = 0;
         let mut freed_len = 0;

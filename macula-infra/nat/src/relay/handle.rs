@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -40,6 +41,9 @@ const LOOKUPS_MAX: usize = 256;
 
 /// Maximum number of datagrams for one node that wait for its record.
 const WAITING_MAX: usize = 16;
+
+/// Time after which a second search for a record starts, if datagrams wait for the first.
+const SECOND_SEARCH_DELAY: Duration = Duration::from_secs(1);
 
 /// Key in the DHT under which relays are found.
 pub(super) const KEY: &[u8] = b"relay";
@@ -252,12 +256,28 @@ impl Relay {
 
         let lookup = RelayLookup { relay: self.clone(), node };
         drop(tokio::spawn(async move {
-            if let Some(relays) = lookup.relay.reached(node, takes_any).await {
+            if let Some(relays) = lookup.relay.search_record(node, takes_any).await {
                 lookup.relay.0.routes.lock().resolved(TokioClock.now(), node, &relays);
             }
             // The drop sends the waiting datagrams, or loses them.
             drop(lookup);
         }));
+    }
+
+    /// Returns the relays in the record of a node, from the faster of two searches if any record is enough.
+    ///
+    /// A search does not repeat a request that was lost with the last connection to a peer. The search may then
+    /// wait only for the node itself, whose dial needs the record.
+    async fn search_record(&self, node: NodeId, takes_any: bool) -> Option<Vec<NodeId>> {
+        let second = async {
+            tokio::time::sleep(SECOND_SEARCH_DELAY).await;
+            self.reached(node, takes_any).await
+        };
+        tokio::select! {
+            biased;
+            relays = self.reached(node, takes_any) => relays,
+            Some(relays) = second, if takes_any => Some(relays),
+        }
     }
 
     /// Returns the relays that the access rules allow. Connects to those whose roles matter.

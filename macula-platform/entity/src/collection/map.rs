@@ -165,7 +165,10 @@ where
 
     async fn read_row(&self, key: &str) -> Result<Option<Bytes>, Error> {
         // No row has an invalid key, and a store could fail on it.
-        let stored = self.0.lock().stored.filter(|_| key::check(key).is_ok());
+        if key::check(key).is_err() {
+            return Ok(None);
+        }
+        let stored = self.0.lock().stored;
         let Some(stored) = stored else { return Ok(None) };
 
         let row = scope::read_entry(stored, key).await?;

@@ -240,8 +240,8 @@ impl LabelQuery {
         let prefix = format!("{}{}/", rows::labels(&self.kind), self.label);
         let last = found.rows.last().and_then(|(key, _)| key.strip_prefix(&prefix));
         // People type the cursor, so it has no tab.
-        let next =
-            last.filter(|_| found.has_more).map(|key| key.replace('~', "~0").replace('\t', "~1"));
+        let cursor = |key: &str| key.replace('~', "~0").replace('\t', "~1");
+        let next = if found.has_more { last.map(cursor) } else { None };
 
         let rows = found.rows.into_iter().filter_map(|(key, summary)| {
             let (value, id) = key.strip_prefix(&prefix)?.split_once('\t')?;

@@ -116,7 +116,8 @@ impl OwnRows {
         }
 
         let mut covered = keys.clone();
-        match (page.rows.last().filter(|_| page.has_more), end) {
+        let cut_after = if page.has_more { page.rows.last() } else { None };
+        match (cut_after, end) {
             (Some((last, _)), RangeEnd::First) => {
                 covered.end = rows::after(last);
                 keys.start.clone_from(&covered.end);

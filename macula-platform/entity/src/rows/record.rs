@@ -177,16 +177,9 @@ impl EntityRecord {
 
     /// Makes sure that the entity is woken when it has space to free. Call this before the record is written.
     ///
-    /// A time that is set only moves forward when it has come, so that a busy entity does not rewrite the index.
+    /// A time that is set is never postponed, so that a busy entity does not rewrite the index.
     pub(crate) fn plan_cleanup(&mut self, now_ms: u64) {
-        let sessions_end_ms = now_ms + millis(SESSION_TTL);
-        let replies_ms = if self.replies_len() <= EXPIRED_LEN_MAX {
-            None
-        } else if self.expired_replies_len(sessions_end_ms) > EXPIRED_LEN_MAX {
-            Some(sessions_end_ms)
-        } else {
-            self.replies_until_ms()
-        };
+        let replies_ms = self.reclaimable_ms();
         let reply_rows_ms = self.overflow.map(|overflow| overflow.collect_ms);
         let upkeep_ms = self.rows.has_work().then_some(now_ms);
         let earliest_ms = [replies_ms, reply_rows_ms, upkeep_ms].into_iter().flatten().min();

@@ -225,7 +225,7 @@ impl UpkeepPass {
             }
             UpkeepTask::ExpireReplies { at_ms, is_last } => {
                 let is_expired = match EntityRecord::from_reply_row(row) {
-                    Some(replies) => replies.replies_until_ms() <= Some(at_ms),
+                    Some(replies) => replies.replies_until_ms().is_none_or(|until| until <= at_ms),
                     // A row that cannot be decoded may have a valid reply for as long as any other row.
                     None => is_last,
                 };

@@ -185,5 +185,6 @@ async fn keys_do_not_grow_the_record_and_expired_replies_leave_without_a_request
     *cluster.wall_start.lock() += 2 * SESSION_TTL;
     sleep(secs(3)).await;
     assert_eq!(cluster.count_rows("reply/"), 0);
-    assert!(cluster.record_len() < bare_len);
+    let row = cluster.memory.rows.lock()[&rows::state(&address(ID))].clone();
+    assert_eq!(rows::record::EntityRecord::from_row(&row).unwrap().reply_count(), 0);
 }

@@ -255,7 +255,10 @@ fn take_journal(
     activation: &Activation,
     outcome: &mut TurnOutcome,
 ) -> Option<Vec<RowWrite>> {
-    let own = outcome.actions.rows.as_mut().filter(|_| !activation.policy.has_own_rows)?;
+    if activation.policy.has_own_rows {
+        return None;
+    }
+    let own = outcome.actions.rows.as_mut()?;
     let count = own.writes.len() + outcome.actions.messages.len();
     if count <= MESSAGES_MAX && writes_len(address, own) <= REQUEST_LEN_MAX {
         return None;

@@ -374,8 +374,8 @@ impl ShardHost {
         }
 
         activation.paused_until.take_if(|until| *until <= now);
-        let next =
-            activation.next_background(wall_ms).filter(|_| activation.paused_until.is_none());
+        let is_paused = activation.paused_until.is_some();
+        let next = if is_paused { None } else { activation.next_background(wall_ms) };
         // An expiry that waits for earlier work would delete the changes of all later work.
         let expiry_ms = activation.record().expires_ms.filter(|at_ms| *at_ms <= wall_ms);
         let next = next.filter(|(due_ms, _)| expiry_ms.is_none_or(|at_ms| *due_ms <= at_ms));

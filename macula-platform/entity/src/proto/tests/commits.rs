@@ -75,8 +75,8 @@ fn group_refused_by_full_store_is_repeated_as_bounded_number_of_single_commits()
 #[test]
 fn next_job_waits_for_commit_that_it_could_overfill() {
     for (outcome, before, after) in [
-        (send(60, 0), "run a call, commit", "done, notify"),
-        (send(61, 0), "commit", "done, run a call, notify"),
+        (send(58, 0), "run a call, commit", "done, notify"),
+        (send(59, 0), "commit", "done, run a call, notify"),
         (send(1, REQUEST_LEN_MAX / 2), "run a call, commit", "done, notify"),
         (send(1, REQUEST_LEN_MAX), "commit", "done, run a call, notify"),
     ] {

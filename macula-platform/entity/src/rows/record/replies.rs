@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{ENTRY_OVERHEAD, EntityRecord, StoredVariant};
+use super::{ENTRY_OVERHEAD, EXPIRED_LEN_MAX, EntityRecord, StoredVariant};
 use crate::error::Error;
 use crate::limits::{SESSION_TTL, millis};
 use crate::wire::{CallAttempt, RequestDigest};
@@ -219,6 +219,14 @@ impl EntityRecord {
     pub(crate) fn replies_until_ms(&self) -> Option<u64> {
         let sessions = self.sessions.values().map(|session| session.until_ms);
         sessions.chain(self.once.values().map(|stored| stored.until_ms)).max()
+    }
+
+    /// Returns a time at which the expired replies in the record are worth a commit.
+    pub(super) fn reclaimable_ms(&self) -> Option<u64> {
+        let sessions_ms = self.sessions.values().map(|session| session.until_ms).max();
+        let keyed_ms = self.once.values().map(|keyed| keyed.until_ms).max();
+        let times = sessions_ms.into_iter().chain(keyed_ms);
+        times.filter(|at_ms| self.expired_replies_len(*at_ms) > EXPIRED_LEN_MAX).min()
     }
 
     /// Returns an upper bound of the length of the replies in the record.

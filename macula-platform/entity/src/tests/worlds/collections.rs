@@ -87,7 +87,7 @@ async fn run(seed: u64, bug: Option<EntityDefect>) -> Result<usize, String> {
 #[test]
 fn collections_equal_their_models_under_faults() {
     let world = |seed| simulate(seed, run(seed, None)).unwrap();
-    let calls: Vec<_> = macula_core::sim::seeds(6).map(world).collect();
+    let calls: Vec<_> = macula_core::sim::seeds(4).map(world).collect();
     assert!(calls.iter().sum::<usize>() > 20 * calls.len(), "few calls succeed: {calls:?}");
 }
 

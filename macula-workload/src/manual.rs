@@ -18,6 +18,7 @@ pages! {
     BuildingBlocks "../../docs/building-blocks.md"
     Calls "../../docs/calls.md"
     ChangingTypes "../../docs/changing-types.md"
+    Collections "../../docs/collections.md"
     Deletion "../../docs/deletion.md"
     Elections "../../docs/elections.md"
     Entities "../../docs/entities.md"

@@ -143,7 +143,7 @@ pub(crate) struct JobErasures {
     /// Key at which the pass over the jobs goes on; `None` between two passes.
     pub(crate) cursor: Option<String>,
     /// True if the pass waits for the end of a cancelled attempt.
-    pub(crate) awaits_worker: bool,
+    pub(crate) waits_for_worker: bool,
 }
 
 impl JobErasures {

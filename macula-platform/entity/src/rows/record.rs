@@ -1,5 +1,6 @@
 //! Stored form of an entity: its state, its reminders, its failures, and the replies that it may have to repeat.
 
+mod conventions;
 pub(crate) mod deletion;
 pub(crate) mod failures;
 pub(crate) mod inventory;
@@ -25,17 +26,13 @@ use failures::{EntityWork, WorkFailures};
 use inventory::RowInventory;
 use replies::{CallerSession, KeyedReply, ReplyOverflow};
 
-/// Upper bound of the bytes that the encoding adds to an entry of a record.
-pub(crate) const ENTRY_OVERHEAD: usize = 96;
+pub(crate) use conventions::{ENTRY_OVERHEAD, is_ahead};
 
 /// Length of the expired replies in a record that is not worth a commit, in bytes.
 pub(crate) const EXPIRED_LEN_MAX: usize = 512;
 
 /// Minimum time until a cleanup, in milliseconds. The upkeep in memory has usually ended by then.
 const CLEANUP_DELAY_MS: u64 = 10_000;
-
-/// Difference between two wall clocks from which one of them counts as wrong, in milliseconds.
-pub(crate) const CLOCK_SKEW_MS: u64 = 2_000;
 
 /// Beginning of an extended record: a map with a text as its `stamp`, and the record as its second value. Releases up to 0.3.0
 /// expect a number there, so they refuse the entity and keep its rows.
@@ -105,14 +102,6 @@ pub(crate) struct MessageRow {
     /// Time of sending, if the stamp is ahead of it because a clock was set back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sent_ms: Option<u64>,
-}
-
-/// Stored value of an enum to which a later release may add variants.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum StoredVariant<T> {
-    Known(T),
-    Unknown(IgnoredAny),
 }
 
 impl EntityRecord {
@@ -288,11 +277,6 @@ impl ReminderEntry {
     pub(crate) fn work(&self, name: &str) -> EntityWork {
         EntityWork::Reminder { name: name.to_owned(), due_ms: self.due_ms }
     }
-}
-
-/// Returns true if a time of the past is so far in the future that a clock was set back.
-pub(crate) const fn is_ahead(past_ms: u64, now_ms: u64) -> bool {
-    past_ms.saturating_sub(now_ms) > CLOCK_SKEW_MS
 }
 
 /// Encodes a value that has only strings, numbers and bytes.

@@ -111,7 +111,7 @@ pub(crate) struct UpkeepPass {
     /// Maximum number of writes in one commit.
     pub(crate) rows_max: usize,
     /// Number of commits that have to end before the first read, because they may add rows to the range.
-    awaited_commits: usize,
+    earlier_commits: usize,
     /// Keys that are still to be read; `None` after the last page.
     unread: Option<Range<String>>,
     is_reading: bool,
@@ -123,11 +123,11 @@ pub(crate) struct UpkeepPass {
 }
 
 impl UpkeepPass {
-    pub(crate) fn new(task: UpkeepTask, address: &EntityAddress, awaited_commits: usize) -> Self {
+    pub(crate) fn new(task: UpkeepTask, address: &EntityAddress, earlier_commits: usize) -> Self {
         Self {
             task,
             rows_max: COMMIT_ROWS_MAX,
-            awaited_commits,
+            earlier_commits,
             unread: Some(task.keys(address)),
             is_reading: false,
             retry_at: None,
@@ -149,7 +149,7 @@ impl UpkeepPass {
     }
 
     pub(crate) const fn note_commit(&mut self) {
-        self.awaited_commits = self.awaited_commits.saturating_sub(1);
+        self.earlier_commits = self.earlier_commits.saturating_sub(1);
     }
 
     pub(crate) fn note_write(&mut self, key: &str) {
@@ -168,7 +168,7 @@ impl UpkeepPass {
         uncommitted: impl Iterator<Item = &'a RowWrite>,
     ) -> Option<Range<String>> {
         self.retry_at.take_if(|at| *at <= now);
-        let waits = self.is_reading || self.awaited_commits > 0 || self.retry_at.is_some();
+        let waits = self.is_reading || self.earlier_commits > 0 || self.retry_at.is_some();
         if waits || !self.writes.is_empty() {
             return None;
         }

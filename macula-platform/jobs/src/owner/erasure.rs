@@ -90,7 +90,7 @@ impl ErasureOperation {
 
     /// Removes a job, reads a page, confirms a deletion or begins a pass. Returns false if the rest has to wait.
     fn advance(&mut self, txn: &mut QueueTxn) -> Result<bool, StepStop> {
-        txn.record.erasures.awaits_worker = false;
+        txn.record.erasures.waits_for_worker = false;
         if let Some(position) = self.found.front() {
             if let Some(state) = rows::state_of(&position.row)
                 && let Some(job) = txn.take(state, &position.row, |job| job.id == position.job)?
@@ -162,7 +162,7 @@ impl ErasureOperation {
         }
 
         // A job keeps its claim until its attempt has ended, so that the next job of its key does not run beside it.
-        txn.record.erasures.awaits_worker = has_running;
+        txn.record.erasures.waits_for_worker = has_running;
         if !has_running {
             txn.record.erasures.cursor = next;
         }

@@ -164,7 +164,7 @@ pub(super) fn set_reminder(txn: &mut QueueTxn, next_count: Duration) -> Result<(
         record.next_delayed.iter().chain(&record.next_expiry).map(|key| rows::number_of(key));
 
     // With the current time, a pass takes turns with the messages of entities.
-    let pass_ms = if record.erasures.awaits_worker { count_ms } else { *now_ms };
+    let pass_ms = if record.erasures.waits_for_worker { count_ms } else { *now_ms };
     let pass = (!record.erasures.is_empty()).then_some(pass_ms);
 
     let Some(next_ms) = workers.chain(tables).chain(rate).chain(pass).min() else { return Ok(()) };

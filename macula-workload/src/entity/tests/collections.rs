@@ -37,7 +37,7 @@ impl Request<Diary> for DiaryOp {
     async fn handle(self, diary: &mut Diary, cx: &mut EntityContext<Diary>) -> Result<Self::Reply> {
         match self {
             Self::Write(text) => {
-                drop(diary.index.insert(text.clone(), diary.pages.push(text)).await?)
+                diary.index.insert(text.clone(), diary.pages.push(text)).await?;
             }
             Self::Archive => drop(diary.archive.push(std::mem::take(&mut diary.pages))),
             Self::TakeFrom(id) => diary.pages = cx.entity::<Diary>(&id).state().await?.pages,

@@ -55,7 +55,7 @@ enum TraceSource {
     Records { kind: String, from: String },
 }
 
-/// One pass over the store and the hosts.
+/// Single pass over the store and the hosts.
 pub(super) struct PrefixSearch {
     runtime: EntityRuntime,
     store: Arc<dyn EntityStore>,

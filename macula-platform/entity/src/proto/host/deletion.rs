@@ -30,7 +30,7 @@ pub(super) fn prepare(
         has_jobs = true;
     }
     mixed_kinds.check_deletion(address, has_jobs)?;
-    if record.has_used_queues() && record.awaits_too_many_queues() {
+    if record.has_used_queues() && record.waits_for_too_many_queues() {
         return Err(Error::Overloaded(format!(
             "an earlier deletion of {address} still waits for its queues: try again later"
         )));

@@ -83,7 +83,7 @@ impl EntityRecord {
     }
 
     /// Returns true if earlier deletions wait for so many queues that the row has no space for more.
-    pub(crate) fn awaits_too_many_queues(&self) -> bool {
+    pub(crate) fn waits_for_too_many_queues(&self) -> bool {
         self.deletion.as_ref().is_some_and(|deletion| is_full(deletion.queues.keys()))
     }
 

@@ -10,7 +10,7 @@ use macula_core::clock::format_duration;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{ENTRY_OVERHEAD, StoredVariant, is_ahead};
+use super::conventions::{ENTRY_OVERHEAD, StoredVariant, is_ahead};
 use crate::limits::millis;
 
 /// Number of crashes after which work is set aside.

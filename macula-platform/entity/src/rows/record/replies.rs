@@ -8,7 +8,8 @@ use bytes::Bytes;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::{ENTRY_OVERHEAD, EXPIRED_LEN_MAX, EntityRecord, StoredVariant};
+use super::conventions::StoredVariant;
+use super::{ENTRY_OVERHEAD, EXPIRED_LEN_MAX, EntityRecord};
 use crate::error::Error;
 use crate::limits::{SESSION_TTL, millis};
 use crate::wire::{CallAttempt, RequestDigest};

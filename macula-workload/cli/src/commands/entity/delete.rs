@@ -47,7 +47,7 @@ pub(in crate::commands) struct EntityDeleteArgs {
     #[arg(long, requires = "finally")]
     purge: bool,
     /// Time limit of a final deletion [default: 10m].
-    #[arg(long, value_name = "DURATION", value_parser = positive_duration, requires = "finally")]
+    #[arg(long, alias = "within", value_name = "DURATION", value_parser = positive_duration, requires = "finally")]
     timeout: Option<Duration>,
     #[command(flatten)]
     target: TargetArgs,

@@ -48,13 +48,13 @@ impl Request<LoggedCounter> for LoggedWork {
 
 enum DeployedHost {
     Old(Running),
-    New(Node),
+    /// The runtime stands for the process: its end frees the ports.
+    New(Node, Runtime),
 }
 
 /// Voters that are also hosts, and a client of this release.
 struct MixedHosts {
     hosts: [Option<DeployedHost>; 3],
-    runtime: Runtime,
     folders: Folders,
     old: String,
     writes: u64,
@@ -64,7 +64,9 @@ impl MixedHosts {
     fn stop(&mut self, index: usize) {
         match self.hosts[index].take() {
             Some(DeployedHost::Old(process)) => process.stop(),
-            Some(DeployedHost::New(node)) => drop(self.runtime.block_on(node.shutdown()).unwrap()),
+            Some(DeployedHost::New(node, runtime)) => {
+                drop(runtime.block_on(node.shutdown()).unwrap())
+            }
             None => {}
         }
     }
@@ -78,10 +80,11 @@ impl MixedHosts {
 
     fn start_new(&mut self, index: usize) {
         self.stop(index);
-        let node = self.runtime.block_on(Node::open(self.folders.at(VOTERS[index]))).unwrap();
+        let runtime = Runtime::new().unwrap();
+        let node = runtime.block_on(Node::open(self.folders.at(VOTERS[index]))).unwrap();
         let counters = Entities::<LoggedCounter>::new().on::<LoggedWork>();
-        self.runtime.block_on(node.spawn_entities(counters)).unwrap();
-        self.hosts[index] = Some(DeployedHost::New(node));
+        runtime.block_on(node.spawn_entities(counters)).unwrap();
+        self.hosts[index] = Some(DeployedHost::New(node, runtime));
     }
 
     fn write(&self, id: &str) -> std::process::Output {
@@ -131,8 +134,7 @@ fn deploy_can_be_rolled_back_until_the_last_old_host_has_left() {
         let init = Command::new(&old).args(["init", &folders.at(name)]).args(flags).output();
         assert!(init.unwrap().status.success());
     }
-    let runtime = Runtime::new().unwrap();
-    let mut cluster = MixedHosts { hosts: [None, None, None], runtime, folders, old, writes: 0 };
+    let mut cluster = MixedHosts { hosts: [None, None, None], folders, old, writes: 0 };
     (0..3).for_each(|index| cluster.start_old(index));
     let client = Running::start_with(&cluster.folders, "client", String::new(), &[]);
     cluster.write_all();

@@ -148,7 +148,7 @@ pub struct EntityExport {
     pub kind: String,
     /// The id.
     pub id: String,
-    /// Give the references to collections in place of their entries.
+    /// Give the references to collections in place of their entries; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub references: bool,
 }

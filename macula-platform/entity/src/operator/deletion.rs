@@ -2,6 +2,7 @@
 //!
 //! A deletion stores no plan. The entities that are left say what remains to be done, so a repetition continues an interrupted one.
 
+mod earlier_copy;
 mod run;
 mod search;
 mod unhosted;

@@ -44,8 +44,8 @@ impl EntityRuntime {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         Err(Error::Conflict(format!(
-            "the collections of {address} have changed during each of {ATTEMPTS_MAX} reads: try again later, or export with \
-             `--references`"
+            "the collections of {address} keep changing, or the entries of a large request are still being stored: try again \
+             later, or export with `--references`"
         )))
     }
 }

@@ -171,3 +171,19 @@ async fn deletion_without_a_host_removes_rows_and_gives_up_overdue_receipts() {
     assert_eq!(store.get(entry).await.unwrap(), None);
     assert_eq!(cluster.caller.delete_tenant("acme").timeout(secs(10)).await, Ok(0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn deletion_is_incomplete_while_the_voters_have_an_earlier_copy() {
+    let setup = ClusterSetup { is_embedded: true, has_one_voter: true, ..ClusterSetup::default() };
+    let cluster = AccountCluster::start(1, setup).await;
+    create(&cluster, "acme/", 2).await;
+    cluster.caller.copy_to("memory", false).await.unwrap();
+    create(&cluster, "later/", 1).await;
+
+    for deletion in [cluster.caller.delete(KIND, "acme/0"), cluster.caller.delete_tenant("acme")] {
+        let error = deletion.await.unwrap_err().to_string();
+        assert!(error.contains("from before `macula entity copy`"), "{error}");
+    }
+    assert_eq!(cluster.caller.delete_tenant("later").await, Ok(1));
+    assert_eq!(keys(&cluster).await, [""; 0]);
+}

@@ -75,13 +75,13 @@ pub(super) async fn check_collections(node: &Node) {
     }
 
     let nested = call("ada", DiaryOp::Archive).await.unwrap_err();
-    assert_contains(&nested.to_string(), "cannot move into an entry");
+    assert_contains(nested.to_string(), "cannot move into an entry");
     let foreign = call("ben", DiaryOp::TakeFrom("ada".to_owned())).await.unwrap_err();
-    assert_contains(&foreign.to_string(), "comes from another state");
+    assert_contains(foreign.to_string(), "comes from another state");
 
     let state = node.entity::<Diary>("ada").state().await.unwrap();
     assert_eq!(state.pages.len(), 105);
-    assert_contains(&state.pages.get(0).await.unwrap_err().to_string(), "only the handlers");
+    assert_contains(state.pages.get(0).await.unwrap_err().to_string(), "only the handlers");
 
     let exported = node.entities().export(&address).await.unwrap().unwrap();
     assert_eq!(wire::decode::<PlainDiary>(&exported).unwrap(), plain);

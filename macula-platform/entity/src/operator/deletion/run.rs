@@ -12,12 +12,13 @@ use serde::Serialize;
 use tokio::time::{sleep, timeout_at};
 
 use super::search::{EntitySelection, PrefixSearch, is_unfinished};
-use super::unhosted;
+use super::{earlier_copy, unhosted};
 use crate::address::{EntityAddress, QUEUE_KIND};
 use crate::client::{EntityClient, EntityRequest};
 use crate::error::Error;
 use crate::operator::stored::read_record;
 use crate::placement::table::PlacementTable;
+use crate::rows;
 use crate::rows::record::encode;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::wire::EntityMessage;
@@ -180,7 +181,10 @@ impl DeletionRun {
             Box::pin(unhosted::complete(&self.runtime, address)).await?;
             self.pause(Some(describe_wait(address))).await;
         }
-        Ok(())
+
+        let Some(unused) = earlier_copy::unused_store(&self.runtime).await? else { return Ok(()) };
+        let key = rows::state(address);
+        earlier_copy::check_absent(&unused, key.clone()..rows::after(&key)).await
     }
 
     async fn delete_all(&mut self, selection: &EntitySelection) -> Result<(), Error> {
@@ -190,6 +194,12 @@ impl DeletionRun {
         if Box::pin(self.erase_jobs(selection)).await? {
             // Reports may have created entities meanwhile.
             Box::pin(self.delete_entities(selection)).await?;
+        }
+
+        let Some(unused) = earlier_copy::unused_store(&self.runtime).await? else { return Ok(()) };
+        for kind in selection.find_kinds(&unused, &PlacementTable::default()).await? {
+            let first = rows::states(&kind) + &selection.prefix;
+            earlier_copy::check_absent(&unused, first.clone()..rows::end_of(&first)).await?;
         }
         Ok(())
     }

@@ -30,7 +30,7 @@ const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Entities whose ids have a prefix. Queues decode this as `ErasedEntities`.
 #[derive(Debug, Serialize)]
 pub(super) struct EntitySelection {
-    prefix: String,
+    pub(super) prefix: String,
     /// Empty for all kinds.
     pub(super) kinds: BTreeSet<String>,
 }
@@ -89,7 +89,7 @@ impl EntitySelection {
     }
 
     /// Returns the selected kinds, with or without a host.
-    async fn find_kinds(
+    pub(super) async fn find_kinds(
         &self,
         store: &dyn EntityStore,
         table: &PlacementTable,

@@ -260,6 +260,9 @@ impl ShardHost {
                 activation.load == LoadPhase::Done && activation.inbox.retry_at().is_none();
             let reason = match (self.problems.reason(address), &self.store_error) {
                 (Some(problem), _) if is_read => format!("{address} fails: {problem}"),
+                _ if activation.record().rows.journal.is_some() => {
+                    format!("{address} is still storing the entries of a large request")
+                }
                 _ if is_read => format!("{address} was busy with earlier requests"),
                 (_, Some(error)) => format!("the owner of {address} cannot use the store: {error}"),
                 (_, None) => format!(

@@ -65,7 +65,7 @@ impl MixedHosts {
         match self.hosts[index].take() {
             Some(DeployedHost::Old(process)) => process.stop(),
             Some(DeployedHost::New(node, runtime)) => {
-                drop(runtime.block_on(node.shutdown()).unwrap())
+                drop(runtime.block_on(node.shutdown()).unwrap());
             }
             None => {}
         }

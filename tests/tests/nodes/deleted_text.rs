@@ -38,12 +38,17 @@ struct Memoir {
 #[entity(kind = "memoir")]
 impl Memoir {
     async fn confide(&mut self, text: String, cx: &EntityContext<Self>) -> Result<String> {
-        self.title = format!("state:{text}");
-        self.entries.push(format!("log:{text}"));
-        cx.enqueue(&Translation(format!("job:{text}")))?.delay(Duration::from_secs(3_600));
-        cx.enqueue(&Translation(format!("dead:{text}")))?;
-        Ok(format!("reply:{text}"))
+        self.title = marked("state", &text);
+        self.entries.push(marked("log", &text));
+        cx.enqueue(&Translation(marked("job", &text)))?.delay(Duration::from_secs(3_600));
+        cx.enqueue(&Translation(marked("dead", &text)))?;
+        Ok(marked("reply", &text))
     }
+}
+
+/// Returns a text with its place, twice. The header of a sector of the log can split one copy, and so hide it from the search.
+fn marked(place: &str, text: &str) -> String {
+    format!("{place}:{text}").repeat(2)
 }
 
 async fn program(node: Node) -> Result<()> {

@@ -329,7 +329,10 @@ impl Snapshots {
         let is_rewritten = self.0.store.rewrite(|old, new| {
             // No write is active now, so a snapshot that begins after this check has no chunk in the old file.
             let state = self.0.state.lock();
-            let header = state.current.clone().filter(|_| state.uses_only_current());
+            if !state.uses_only_current() {
+                return Ok(false);
+            }
+            let header = state.current.clone();
             drop(state);
             let Some(header) = header else { return Ok(false) };
 

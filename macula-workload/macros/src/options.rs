@@ -25,15 +25,16 @@ impl BlockOptions {
         let mut version = None;
         let mut from = None;
         let mut stores_previous = false;
-        let parser = syn::meta::parser(|option| {
-            match key_of(&option).as_str() {
+        let parser = syn::meta::parser(|option| match key_of(&option).as_str() {
             "kind" => set(&mut kind, &option),
             "version" => set(&mut version, &option),
             "from" => set(&mut from, &option),
             "store_previous" => enable(&mut stores_previous, &option),
             "crate" => set(&mut library, &option),
-            _ => Err(option.error("unknown option: `#[entity]` has `kind`, `version`, `from`, `store_previous` and `crate`")),
-        }
+            _ => {
+                let text = "unknown option: `#[entity]` has `kind`, `version`, `from`, `store_previous` and `crate`";
+                Err(option.error(text))
+            }
         });
 
         let kind = parser.parse2(tokens).and_then(|()| checked_kind(kind));

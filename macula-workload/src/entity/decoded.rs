@@ -73,7 +73,8 @@ impl<E: Entity> DecodedState<E> {
         }
 
         let versions = E::state_versions();
-        let before = self.stored.as_deref().filter(|_| !overwrites).map(VersionedState::parse);
+        let before =
+            if overwrites { None } else { self.stored.as_deref().map(VersionedState::parse) };
         let value = match before.filter(|before| before.version == versions.current()) {
             // Bytes that differ from the baseline may have fields of another release, which must stay.
             Some(before) if Some(before.value) != self.baseline.as_deref() => {

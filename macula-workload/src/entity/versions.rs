@@ -145,8 +145,9 @@ impl<T: Serialize + DeserializeOwned + 'static> StateVersions<T> {
     ) -> Result<Bytes, StateCodecError> {
         // A later deploy may have stored data for which the previous version has no field.
         let is_converted = before.is_some_and(|before| before.version == self.current);
-        let Some(revert) = self.revert.filter(|_| !is_converted) else {
-            return Ok(VersionedState::join(self.current, value));
+        let revert = match self.revert {
+            Some(revert) if !is_converted => revert,
+            _ => return Ok(VersionedState::join(self.current, value)),
         };
 
         // A conversion consumes its value, and a state need not be `Clone`.

@@ -131,7 +131,7 @@ impl LabelQuery {
     ///
     /// # Errors
     ///
-    /// Those of the search, and [`Error::Undecodable`] if a summary of a complete label is no `S`.
+    /// The errors of the search, and [`Error::Undecodable`] if a summary of a complete label is no `S`.
     pub async fn rows<S: DeserializeOwned>(self) -> Result<LabelPage<S>, Error> {
         let LabelPage { rows: found, next, is_partial } = self.run().await?;
         let mut rows = Vec::with_capacity(found.len());

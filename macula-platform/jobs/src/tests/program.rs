@@ -257,7 +257,8 @@ impl EntityInstance for Orders {
     fn handle(&mut self, job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
             let order = job.state.map(|state| decode::<Order>("an order", &state)).transpose()?;
-            let (mut order, actions) = (order.unwrap_or_default(), Mutex::<TurnActions>::default());
+            let mut order = order.unwrap_or_default();
+            let actions = Mutex::<TurnActions>::default();
             if job.message.name == Order::NAME {
                 let Finished::<Task> { id, job, result } = decode("a report", &job.message.body)?;
                 order.reports.push((job.token, id, result.map(|output| output.len())));

@@ -96,7 +96,8 @@ async fn deploy<E: Entity>(node: &Node, entities: Entities<E>) {
 #[tokio::test(start_paused = true)]
 async fn state_is_converted_by_its_first_change_and_then_refused_by_the_old_program() {
     let node = Node::start().await.unwrap();
-    let (old, new) = (node.entity::<Total>("a"), node.entity::<Bill>("a"));
+    let old = node.entity::<Total>("a");
+    let new = node.entity::<Bill>("a");
     node.spawn_entities(Total::entities()).await.unwrap();
     old.add(5).await.unwrap();
     node.entity::<Total>("debt").add(-1).await.unwrap();
@@ -138,7 +139,8 @@ async fn replaced_state_has_labels_and_keeps_unknown_fields_until_it_is_overwrit
 #[test]
 fn host_that_does_not_know_the_stored_version_is_not_ready() -> test::Result {
     LocalMesh::simulated(2).voters(1).run(async |mesh| {
-        let (new, old) = (mesh.node(0), mesh.node(1));
+        let new = mesh.node(0);
+        let old = mesh.node(1);
         new.spawn_entities(Bill::entities()).await?;
         for id in ["a", "b"] {
             new.entity::<Bill>(id).add(1).await?;

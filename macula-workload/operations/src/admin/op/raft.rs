@@ -345,6 +345,15 @@ impl Handler for RaftPurge {
         });
         Ok(PurgeStatus { complete: report.is_complete(), members: members.collect() })
     }
+
+    fn shortfall(response: &Self::Response) -> Option<RequestFailure> {
+        if response.complete {
+            return None;
+        }
+        let reason =
+            "some members may still have deleted data: see their outcomes, and purge again";
+        Some(RequestFailure::new(ErrorCode::Unknown, reason))
+    }
 }
 
 /// Rebuild the damaged files of this voter from the other voters.
@@ -429,7 +438,15 @@ impl Handler for RaftRecover {
 
 #[cfg(test)]
 mod tests {
-    use super::{ErrorCode, status_after_change};
+    use super::{ErrorCode, Handler as _, PurgeStatus, RaftPurge, status_after_change};
+
+    #[test]
+    fn incomplete_purge_is_a_failure_over_http() {
+        let shortfall =
+            |complete| RaftPurge::shortfall(&PurgeStatus { complete, members: Vec::new() });
+        assert!(shortfall(true).is_none());
+        assert_eq!(shortfall(false).unwrap().code, ErrorCode::Unknown);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn raft_change_without_status_is_reported_as_made() {

@@ -252,20 +252,23 @@ impl PullerEffects {
 
         let suspect = job.is_suspect().then(|| link.jobs.0.suspects.start());
         let attempt = async move {
-            let mut run = std::pin::pin!(link.runner.run(
-                link.jobs.0.telemetry.get(),
-                claim,
-                job,
-                signal,
-                inbox
-            ));
-            if suspect.is_some() && tokio::time::timeout(SUSPECT_TRIAL, &mut run).await.is_ok() {
-                return;
-            }
-            drop(suspect);
-            run.await;
+            link.runner.run(link.jobs.0.telemetry.get(), claim, job, signal, inbox).await;
         };
-        self.tasks.spawn_on(attempt, &self.link.program);
+
+        // A task is copied several times, so only that of a suspect has the memory for a trial.
+        let Some(suspect) = suspect else {
+            self.tasks.spawn_on(attempt, &self.link.program);
+            return;
+        };
+        let trial = async move {
+            let mut attempt = Box::pin(attempt);
+            let is_over = tokio::time::timeout(SUSPECT_TRIAL, &mut attempt).await.is_ok();
+            drop(suspect);
+            if !is_over {
+                attempt.await;
+            }
+        };
+        self.tasks.spawn_on(trial, &self.link.program);
     }
 
     fn cancel(&self, claim: JobClaim, phase: AttemptPhase, cause: &str) {

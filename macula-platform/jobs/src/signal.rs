@@ -1,6 +1,9 @@
 //! Signal by which a worker ends an attempt, and by which the handler learns of that.
 
-use tokio::sync::watch;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::limits::CANCEL_GRACE;
 
@@ -16,7 +19,14 @@ pub(crate) enum AttemptPhase {
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AttemptSignal(watch::Sender<AttemptProgress>);
+pub(crate) struct AttemptSignal(Arc<SharedProgress>);
+
+/// Each attempt has one of these. A `watch` channel would take several times the memory, and nine locks for each change.
+#[derive(Debug, Default)]
+struct SharedProgress {
+    progress: Mutex<AttemptProgress>,
+    advanced: Notify,
+}
 
 #[derive(Debug, Default)]
 struct AttemptProgress {
@@ -27,29 +37,27 @@ struct AttemptProgress {
 
 impl AttemptSignal {
     pub(crate) fn phase(&self) -> AttemptPhase {
-        self.0.borrow().phase
+        self.0.progress.lock().phase
     }
 
     pub(crate) fn has_listener(&self) -> bool {
-        self.0.borrow().has_listener
+        self.0.progress.lock().has_listener
     }
 
     /// Enters a phase, unless a later one has begun. Returns the phase before.
     pub(crate) fn advance(&self, phase: AttemptPhase) -> AttemptPhase {
-        let mut before = phase;
-        self.0.send_modify(|progress| {
-            before = progress.phase;
-            progress.phase = before.max(phase);
-        });
+        let mut progress = self.0.progress.lock();
+        let before = progress.phase;
+        progress.phase = before.max(phase);
+        drop(progress);
+
+        self.0.advanced.notify_waiters();
         before
     }
 
     /// Waits until the handler should end.
     pub(crate) async fn listen(&self) {
-        self.0.send_if_modified(|progress| {
-            progress.has_listener = true;
-            false
-        });
+        self.0.progress.lock().has_listener = true;
         self.reached(AttemptPhase::Cancelled).await;
     }
 
@@ -63,6 +71,13 @@ impl AttemptSignal {
     }
 
     async fn reached(&self, phase: AttemptPhase) {
-        drop(self.0.subscribe().wait_for(|progress| progress.phase >= phase).await);
+        loop {
+            // This future sees each notice from its creation on, so no change after the check is missed.
+            let advanced = self.0.advanced.notified();
+            if self.phase() >= phase {
+                return;
+            }
+            advanced.await;
+        }
     }
 }

@@ -157,11 +157,13 @@ impl ReadyWindow {
     }
 
     pub(super) fn find(&self, row: u64, id: u64) -> Option<&JobEntry> {
-        self.rows.get(&row)?.iter().find(|job| job.id == id)
+        let jobs = self.rows.get(&row)?;
+        jobs.get(position_of(jobs, id)?)
     }
 
     pub(super) fn get(&mut self, row: u64, id: u64) -> Option<&mut JobEntry> {
-        self.rows.get_mut(&row)?.iter_mut().find(|job| job.id == id)
+        let jobs = self.rows.get_mut(&row)?;
+        jobs.get_mut(position_of(jobs, id)?)
     }
 
     /// Returns the priority of a job that the current request has made ready, and that has no row yet.
@@ -175,6 +177,13 @@ impl ReadyWindow {
             job.is_claimed = is_claimed;
         }
     }
+}
+
+/// Finds a job in its row. Jobs that arrive together have consecutive numbers, so most need no search.
+fn position_of(jobs: &VecDeque<JobEntry>, id: u64) -> Option<usize> {
+    let offset = id.wrapping_sub(jobs.front()?.id);
+    let has_job = |index: &usize| jobs.get(*index).is_some_and(|job| job.id == id);
+    usize::try_from(offset).ok().filter(has_job).or_else(|| (0..jobs.len()).find(has_job))
 }
 
 /// Results of the current request that have no row yet.
@@ -408,7 +417,7 @@ impl QueueTxn {
     /// Removes a job from a row of the window.
     pub(super) fn take_ready(&mut self, row: u64, id: u64) -> Option<JobEntry> {
         let jobs = self.window.rows.get_mut(&row)?;
-        let job = jobs.remove(jobs.iter().position(|job| job.id == id)?)?;
+        let job = jobs.remove(position_of(jobs, id)?)?;
         self.touch(row);
         self.record.count(JobState::Ready, -1);
         Some(job)

@@ -16,6 +16,9 @@ pub const TOPIC_LEN_MAX: usize = 255;
 /// The most segments of a topic or pattern.
 pub const SEGMENTS_MAX: usize = 16;
 
+/// The longest result of [`Topic::segment`], in bytes. The rest of a topic is left for its other segments.
+const ESCAPED_LEN_MAX: usize = 128;
+
 /// Separator between segments.
 const SEPARATOR: char = '.';
 
@@ -115,6 +118,36 @@ impl<'a> From<&'a str> for Segment<'a> {
 }
 
 impl Topic {
+    /// Returns a valid segment for any text, such as the id of a user. Different texts have different segments.
+    ///
+    /// ASCII letters, digits and `_ - : @ /` stay. Each other byte becomes `#` and two hexadecimal digits. An empty text, and
+    /// one whose segment would exceed 128 bytes, become `##` and a hash.
+    ///
+    /// ```
+    /// # use macula_core::topic::Topic;
+    /// let inbox = Topic::new(&format!("inbox.{}", Topic::segment("auth0|64f1")))?;
+    /// assert_eq!(inbox.as_str(), "inbox.auth0#7c64f1");
+    /// # Ok::<(), macula_core::topic::InvalidTopic>(())
+    /// ```
+    #[must_use]
+    #[doc(alias = "escape")]
+    pub fn segment(text: &str) -> String {
+        let mut segment = String::with_capacity(text.len());
+        for byte in text.bytes() {
+            if byte.is_ascii_alphanumeric() || b"_-:@/".contains(&byte) {
+                segment.push(byte.into());
+            } else {
+                segment.push_str(&format!("#{byte:02x}"));
+            }
+        }
+
+        if (1..=ESCAPED_LEN_MAX).contains(&segment.len()) {
+            segment
+        } else {
+            format!("##{}", blake3::hash(text.as_bytes()).to_hex())
+        }
+    }
+
     /// Returns the topic as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -357,6 +390,20 @@ mod tests {
 
     fn matches(pattern: &str, topic: &str) -> bool {
         pattern.parse::<Pattern>().unwrap().matches(&topic.parse().unwrap())
+    }
+
+    #[test]
+    fn each_text_has_its_own_valid_segment() {
+        let long = "é".repeat(1_000);
+        let longer = format!("{long}!");
+        let texts = ["ada", "a.b", "a#2eb", "a|b", "*", "**", "", "#", "##", "a b", &long, &longer];
+
+        let segments = std::collections::BTreeSet::from(texts.map(Topic::segment));
+        assert_eq!(segments.len(), texts.len(), "{segments:?}");
+        for segment in &segments {
+            assert!(matches("inbox.*", &format!("inbox.{segment}")), "{segment}");
+        }
+        assert_eq!(Topic::segment("user_2a-B"), "user_2a-B");
     }
 
     #[test]

@@ -60,8 +60,12 @@ mod versions;
 
 pub use call::{EntityCall, EntityRef, StateRead};
 pub use context::EntityContext;
+#[doc(hidden)]
+pub use context::EntityContextInternals;
 pub use follower::EntityFollower;
 pub use hosting::Entities;
+#[doc(hidden)]
+pub use macula_platform::entity::EntityMessage;
 #[doc(inline)]
 pub use macula_platform::entity::{
     Config, CopyReport, DeletionProgress, EntityAddress, EntityDeletion, EntityLog, EntityLogRange,
@@ -70,5 +74,7 @@ pub use macula_platform::entity::{
     LabelRow, LabelValue, SessionCall, ShardMove, StoredEntity, StoredFailure, StoredReminder,
     UnhostedKind, limits,
 };
+#[doc(hidden)]
+pub use request::encode as encode_request;
 pub use request::{Entity, Request};
 pub use versions::StateVersions;

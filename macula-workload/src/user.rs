@@ -92,15 +92,25 @@ impl User {
         &self.profile.1
     }
 
-    /// Returns true if a claim is this text, or a list with it. The claims `scope` and `scp` are lists of words.
+    /// Returns a claim by its name, or a nested one by a path with dots, such as `realm_access.roles`.
+    ///
+    /// A name may have dots itself, as `https://example.com/roles` has. The longest name that fits the path counts.
+    #[must_use]
+    pub fn claim(&self, path: &str) -> Option<&Value> {
+        nested_claim(self.claims(), path)
+    }
+
+    /// Returns true if a [claim](Self::claim) is this value, or a list with it. The claims `scope` and `scp` are lists of words.
+    ///
+    /// Write a boolean or a number as JSON does, as in `has("email_verified", "true")`.
     #[must_use]
     pub fn has(&self, claim: &str, value: &str) -> bool {
-        match self.claims().get(claim) {
+        match self.claim(claim) {
             Some(Value::String(words)) if ["scope", "scp"].contains(&claim) => {
                 words.split_whitespace().any(|word| word == value)
             }
-            Some(Value::Array(items)) => items.iter().any(|item| item == value),
-            other => other.is_some_and(|text| text == value),
+            Some(Value::Array(items)) => items.iter().any(|item| has_text(item, value)),
+            other => other.is_some_and(|claim| has_text(claim, value)),
         }
     }
 
@@ -137,6 +147,26 @@ impl User {
             )));
         }
         Ok(Self { profile: profile.into(), encoded: encoded.into(), expires_at })
+    }
+}
+
+fn nested_claim<'a>(fields: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
+    if let Some(value) = fields.get(path) {
+        return Some(value);
+    }
+
+    path.rmatch_indices('.').find_map(|(dot, _)| {
+        let inner = fields.get(path.get(..dot)?)?.as_object()?;
+        nested_claim(inner, path.get(dot + 1..)?)
+    })
+}
+
+fn has_text(claim: &Value, text: &str) -> bool {
+    match claim {
+        Value::String(claim) => claim == text,
+        Value::Bool(claim) => text.parse() == Ok(*claim),
+        Value::Number(claim) => claim.to_string() == text,
+        Value::Null | Value::Array(_) | Value::Object(_) => false,
     }
 }
 

@@ -27,7 +27,10 @@ pub(crate) const CALL_LEN_MAX: usize = REQUEST_LEN_MAX + (64 << 10);
 pub(crate) const NOTICE_LEN_MAX: usize = 64 << 10;
 
 /// Limits of a response, and of the reply in it.
-pub const REPLY_LIMITS: Limits = Limits::for_body(64 << 20);
+pub const REPLY_LIMITS: Limits = Limits { depth_max: DEPTH_MAX, ..Limits::for_body(64 << 20) };
+
+/// Maximum nesting of a request and of a reply. Entities keep documents, in which one level of a list can take four.
+const DEPTH_MAX: usize = 64;
 
 /// Name of the request that reads a state. Each kind handles it.
 pub const STATE_REQUEST: &str = "macula.state";
@@ -64,8 +67,8 @@ impl EntityMessage {
     ///
     /// [`Error::Invalid`].
     pub fn check_body(&self) -> Result<(), Error> {
-        let checked = validate(&self.body, &Limits::for_body(self.body.len()));
-        checked.map_err(|error| {
+        let limits = Limits { depth_max: DEPTH_MAX, ..Limits::for_body(self.body.len()) };
+        validate(&self.body, &limits).map_err(|error| {
             Error::Invalid(format!("the request {} is refused: {error}", self.name))
         })
     }

@@ -11,7 +11,8 @@ use macula_core::topic::Topic;
 use macula_core::wire;
 use macula_infra::pubsub::PAYLOAD_LEN_MAX;
 use macula_platform::entity::{
-    CommitBarrier, EntityAddress, EntityRuntime, EntityRuntimeInternals as _, Error, TurnActions,
+    CommitBarrier, EntityAddress, EntityMessage, EntityRuntime, EntityRuntimeInternals as _, Error,
+    TurnActions,
 };
 use macula_platform::jobs::{Cron, EntityEnqueue, Job, cancel_from_entity, enqueue_from_entity};
 use parking_lot::Mutex;
@@ -257,9 +258,7 @@ impl<E: Entity> EntityContext<E> {
     /// [`Error::Invalid`] for an invalid id, or beyond the [limits](super::limits) of one request; [`Error::Forbidden`].
     #[doc(alias("cast", "outbox"))]
     pub fn tell<T: Entity>(&self, id: &str, request: &impl Request<T>) -> Result<(), Error> {
-        let to = EntityAddress::new(T::KIND, id)?;
-        self.runtime.check_access(&to)?;
-        self.actions.lock().tell(to, request::encode(request)?)
+        self.tell_encoded(EntityAddress::new(T::KIND, id)?, request::encode(request)?)
     }
 
     /// Adds a job to its queue with the commit of this request. The job counts as one of the request's messages.
@@ -305,5 +304,19 @@ impl<E: Entity> EntityContext<E> {
     #[must_use]
     pub fn entity<T: Entity>(&self, id: &str) -> EntityRef<T> {
         EntityRef::new(&self.runtime, id)
+    }
+}
+
+/// Methods of an [`EntityContext`] for the other crates of Macula.
+#[doc(hidden)]
+pub trait EntityContextInternals {
+    /// As [`EntityContext::tell`], for an entity whose type this program need not have.
+    fn tell_encoded(&self, to: EntityAddress, message: EntityMessage) -> Result<(), Error>;
+}
+
+impl<E> EntityContextInternals for EntityContext<E> {
+    fn tell_encoded(&self, to: EntityAddress, message: EntityMessage) -> Result<(), Error> {
+        self.runtime.check_access(&to)?;
+        self.actions.lock().tell(to, message)
     }
 }

@@ -87,7 +87,9 @@ pub trait Request<E: Entity>: Serialize + DeserializeOwned + Send + 'static {
     ) -> impl Future<Output = crate::Result<Self::Reply>> + Send;
 }
 
-pub(super) fn encode<E: Entity, R: Request<E>>(request: &R) -> Result<EntityMessage, Error> {
+/// Returns a request as it is sent and stored.
+#[doc(hidden)]
+pub fn encode<E: Entity, R: Request<E>>(request: &R) -> Result<EntityMessage, Error> {
     let name = R::name();
     let body = wire::encode_readable(request);
     let body = body.map_err(|error| {

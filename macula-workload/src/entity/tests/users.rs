@@ -78,3 +78,24 @@ fn user_has_whole_values_and_a_limited_size() -> Result<()> {
     assert_eq!(User::current().unwrap_err().code(), ErrorCode::Unauthenticated);
     Ok(())
 }
+
+#[test]
+fn user_has_nested_boolean_and_numeric_claims() -> Result<()> {
+    let user = User::new("ada")?
+        .with_claim("realm_access", serde_json::json!({"roles": ["editor"], "level": 3}))?
+        .with_claim("https://example.com/app", serde_json::json!({"teams": [7, 8]}))?
+        .with_claim("is_anonymous", true)?;
+
+    for (claim, present, absent) in [
+        ("realm_access.roles", "editor", "edit"),
+        ("realm_access.level", "3", "30"),
+        ("https://example.com/app.teams", "8", "9"),
+        ("is_anonymous", "true", "false"),
+    ] {
+        assert!(user.has(claim, present) && !user.has(claim, absent), "{claim}");
+    }
+    for path in ["roles", "realm_access.", "realm_access.roles.0", "is_anonymous.true"] {
+        assert_eq!(user.claim(path), None, "{path}");
+    }
+    Ok(())
+}

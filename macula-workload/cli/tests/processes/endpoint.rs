@@ -150,6 +150,9 @@ fn endpoint_at_its_limits_serves_probes_and_operators_and_leaves_files_to_the_no
     let watch = || stream("/api/v1/watch/kv?prefix=w");
     let mut watches: Vec<_> = (0..70).map(|_| watch()).collect();
     assert!(watches.iter().all(|(status, _)| *status == 200));
+    let head = BufReader::new(&watches[0].1).lines().map(Result::unwrap);
+    let head = Vec::from_iter(head.take_while(|line| !line.is_empty()));
+    assert!(head.contains(&"content-type: text/event-stream; charset=utf-8".into()), "{head:?}");
     let refused = endpoint.get("/api/v1/watch/kv?prefix=w");
     assert!(
         refused.status == 503 && refused.body.contains("admin.streams_max"),

@@ -28,8 +28,13 @@ pub(super) fn response(first: Value, events: EventStream, adapt: fn(&mut Value))
     let events = once(ready(event("begin", first))).chain(rest).map(Ok::<_, Infallible>);
     // Comments in an idle stream keep proxies from closing the connection.
     let events = Sse::new(events).keep_alive(KeepAlive::new());
-    // Without this header, nginx holds events back until its buffer is full.
-    ([("x-accel-buffering", "no")], events).into_response()
+    let headers = [
+        // Python's `requests` reads a text without a charset as Latin-1.
+        ("content-type", "text/event-stream; charset=utf-8"),
+        // Without this header, nginx holds events back until its buffer is full.
+        ("x-accel-buffering", "no"),
+    ];
+    (headers, events).into_response()
 }
 
 /// Converts an item of a stream. A notice has its own name.

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Router;
-use axum::http::Uri;
-use macula_workload::entity::{Entity, EntityAddress, Request};
+use macula_workload::entity::{Entity, EntityAddress, Request, encode_request};
 use macula_workload::job::{Job, Priority};
 use macula_workload::topic::{Pattern, Topic};
-use macula_workload::{Error, Node, Result, User};
+use macula_workload::{Error, ErrorCode, Node, Result, User};
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,12 +16,13 @@ use crate::auth::Authenticator;
 use crate::config::Limits;
 use crate::error::{ClientFailure, ClientResult, misconfigured};
 use crate::jobs::{self, JobOrigin, JobRuleFn};
-use crate::route::{ListedQueue, PriorityRuleFn, RouteContext};
+use crate::presence::{self, NoticeFn, PresenceNotices, PresenceRooms};
+use crate::route::{ClientStreamRequest, ListedQueue, PriorityRuleFn, RouteContext};
 use crate::schema::{self, RouteTypes, SchemaOfType};
 use crate::shared::{GatewayListing, Shared};
-use crate::topics::TopicRoute;
+use crate::topics::{TopicRoute, requested_topic};
 use crate::views::ViewTable;
-use crate::{http, work};
+use crate::{http, json, work};
 
 /// List of the requests, views, topics and queues that clients may use. The [crate](crate) has an example with entities.
 ///
@@ -32,6 +32,7 @@ use crate::{http, work};
 /// ```
 /// use macula_gateway::Gateway;
 /// use macula_workload::job::Job;
+/// use macula_workload::topic::Topic;
 ///
 /// #[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
 /// struct Export {
@@ -46,7 +47,7 @@ use crate::{http, work};
 /// let gateway = Gateway::new()
 ///     .origin("https://app.example.com")
 ///     .idempotent_procedure::<String, Vec<String>>("search", |_user| true)
-///     .topic::<String>("inbox.*", |user, topic| topic.strip_prefix("inbox.") == Some(user.id()))
+///     .topic::<String>("inbox.*", |user, topic| topic == format!("inbox.{}", Topic::segment(user.id())))
 ///     .enqueue::<Export>(|user, export| export.owner == user.id())
 ///     .work::<Export>(|user, _tenant| user.has("roles", "exporter"));
 /// println!("{}", gateway.schema());
@@ -60,6 +61,8 @@ pub struct Gateway {
     topics: Vec<Arc<TopicRoute>>,
     types: Vec<RouteTypes>,
     queues: BTreeMap<&'static str, ListedQueue>,
+    notices: BTreeMap<&'static str, PresenceNotices>,
+    disconnect_topics: Vec<String>,
     limits: Limits,
     /// First mistake in the list, which [`router`](Self::router) returns.
     mistake: Option<Error>,
@@ -73,17 +76,10 @@ fn address<E: Entity>(id: &str) -> ClientResult<EntityAddress> {
     EntityAddress::new(E::KIND, id).map_err(ClientFailure::internal)
 }
 
-/// Returns an origin exactly as browsers write it; `None` if the text has no scheme, no host, or a wildcard.
-fn normal_origin(origin: &str) -> Option<String> {
-    let uri: Uri = origin.parse().ok()?;
-    let scheme = uri.scheme_str()?;
-    let host = uri.host().filter(|host| !host.contains('*'))?;
-
-    let normal = match (scheme, uri.port_u16()) {
-        (_, None) | ("http", Some(80)) | ("https", Some(443)) => format!("{scheme}://{host}"),
-        (_, Some(port)) => format!("{scheme}://{host}:{port}"),
-    };
-    Some(normal.to_lowercase())
+fn notice_of<E: Entity, R: Request<E>>(
+    request: impl Fn(&User) -> R + Send + Sync + 'static,
+) -> NoticeFn {
+    Box::new(move |user| encode_request(&request(user)).map_err(ClientFailure::internal))
 }
 
 const fn schema_of<T: JsonSchema>() -> SchemaOfType {
@@ -128,13 +124,53 @@ impl Gateway {
     /// A handler that returns `None` ends the view with `forbidden`. Users with equal requests share the work of a view.
     #[doc(alias("live query", "watch"))]
     pub fn view<E: Entity, R>(
-        mut self,
+        self,
         rule: impl Fn(&User, &EntityAddress) -> Option<R> + Send + Sync + 'static,
     ) -> Self
     where
         R: Request<E, Reply: JsonSchema>,
     {
-        let route = self.add(&["views", E::KIND, R::name()], None, schema_of::<R::Reply>());
+        self.add_view(None, move |open, to| {
+            let request = rule(open.user, to).ok_or_else(ClientFailure::forbidden)?;
+
+            // Clients try again after this code, and so find a gateway of the next version.
+            let refusal = "this version of the view takes no parameters";
+            match open.frame.params {
+                Some(_) => Err(ClientFailure::new(ErrorCode::Unsupported, refusal)),
+                None => Ok(request),
+            }
+        })
+    }
+
+    /// As [`view`](Self::view), with parameters of the type `P` that the client chooses, such as a page.
+    ///
+    /// The rule checks them, and puts them into the request. They have at most 4 KiB as JSON.
+    pub fn view_with<E: Entity, R, P>(
+        self,
+        rule: impl Fn(&User, &EntityAddress, P) -> Option<R> + Send + Sync + 'static,
+    ) -> Self
+    where
+        R: Request<E, Reply: JsonSchema>,
+        P: Serialize + DeserializeOwned + JsonSchema,
+    {
+        self.add_view(Some(schema_of::<P>()), move |open, to| {
+            let params = json::decode(open.frame.params.as_deref())?;
+            rule(open.user, to, params).ok_or_else(ClientFailure::forbidden)
+        })
+    }
+
+    fn add_view<E: Entity, R>(
+        mut self,
+        params: Option<SchemaOfType>,
+        request_of: impl Fn(ClientStreamRequest<'_>, &EntityAddress) -> ClientResult<R>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Self
+    where
+        R: Request<E, Reply: JsonSchema>,
+    {
+        let route = self.add(&["views", E::KIND, R::name()], params, schema_of::<R::Reply>());
         self.refuse_if(R::IS_PRIVATE, &route, "is private");
 
         let views = ViewTable::default();
@@ -142,15 +178,85 @@ impl Gateway {
             route,
             Box::new(move |cx, open| {
                 let to = address::<E>(open.to())?;
-                let request = rule(open.user, &to).ok_or_else(ClientFailure::forbidden)?;
-                views.open::<E, R>(cx, to, request)
+                let request = request_of(open, &to)?;
+                views.open::<E, R>(cx, to, request, open.revision)
             }),
         );
         self
     }
 
+    /// Lets clients join an entity, and see the users who have joined it. The hosts have to call [`spawn_presence`](crate::spawn_presence).
+    ///
+    /// Each user can attach a value of the type `V`, such as a cursor, or none if that is `()`. A value has at most 512 bytes as
+    /// JSON, and is never stored.
+    #[doc(alias("online", "awareness"))]
+    pub fn presence<E: Entity, V>(
+        mut self,
+        rule: impl Fn(&User, &EntityAddress) -> bool + Send + Sync + 'static,
+    ) -> Self
+    where
+        V: Serialize + DeserializeOwned + JsonSchema + 'static,
+    {
+        let value = schema_of::<Option<V>>();
+        let list = schema_of::<BTreeMap<String, Option<V>>>();
+        let route = self.add(&["presence", E::KIND], Some(value), list);
+        self.notices.entry(E::KIND).or_default();
+
+        let lists = ViewTable::default();
+        self.listing.streams.insert(
+            route,
+            Box::new(move |cx, open| {
+                let entity = address::<E>(open.to())?;
+                allow(rule(open.user, &entity))?;
+                presence::open::<V>(cx, &lists, entity, open)
+            }),
+        );
+        self
+    }
+
+    /// Sends an entity a message when the first connection of a user has joined it. List its [`presence`](Self::presence) first.
+    ///
+    /// Make the request private, so that no call can feign an arrival. It has at most 2.5 KiB.
+    #[doc(alias("on_connect", "on_join"))]
+    pub fn on_arrival<E: Entity, R: Request<E>>(
+        self,
+        request: impl Fn(&User) -> R + Send + Sync + 'static,
+    ) -> Self {
+        self.add_notice(E::KIND, |notices| &mut notices.arrival, notice_of(request))
+    }
+
+    /// Sends an entity a message when the last connection of a user has ended, also if its gateway has died.
+    ///
+    /// Each arrival is followed by one departure. Its request is made and stored at the arrival, and is as for
+    /// [`on_arrival`](Self::on_arrival). A reload within [`presence_grace`](Limits::presence_grace) is no departure, nor is a deploy.
+    #[doc(alias("on_disconnect", "on_leave"))]
+    pub fn on_departure<E: Entity, R: Request<E>>(
+        self,
+        request: impl Fn(&User) -> R + Send + Sync + 'static,
+    ) -> Self {
+        self.add_notice(E::KIND, |notices| &mut notices.departure, notice_of(request))
+    }
+
+    fn add_notice(
+        mut self,
+        kind: &str,
+        slot: fn(&mut PresenceNotices) -> &mut Option<NoticeFn>,
+        notice: NoticeFn,
+    ) -> Self {
+        let route = format!("presence/{kind}");
+        let Some(notices) = self.notices.get_mut(kind) else {
+            self.refuse_if(true, &route, "has to be listed before its arrival and its departure");
+            return self;
+        };
+
+        let earlier = slot(notices).replace(notice);
+        self.refuse_if(earlier.is_some(), &route, "has two arrivals or two departures");
+        self
+    }
+
     /// Lets clients subscribe to single topics that match a pattern, with messages of type `T`. The rule gets the topic.
     ///
+    /// A client can write `{user}` in its topic, which becomes the [segment](Topic::segment) of its user's id.
     /// The gateway's node receives all messages of the pattern, also while no client subscribes.
     pub fn topic<T>(
         mut self,
@@ -168,10 +274,8 @@ impl Gateway {
         self.listing.streams.insert(
             route,
             Box::new(move |_, open| {
-                let Ok(topic) = Topic::new(open.to()) else {
-                    return Err(ClientFailure::forbidden());
-                };
-                allow(topics.pattern.matches(&topic) && rule(open.user, topic.as_str()))?;
+                let topic = requested_topic(open)?;
+                allow(rule(open.user, topic.as_str()))?;
                 Ok(Arc::clone(&topics).open(topic, Arc::clone(open.budget)))
             }),
         );
@@ -357,12 +461,24 @@ impl Gateway {
     }
 
     /// Accepts the pages of an origin such as `https://play.example.com`, beside those of the gateway's own host.
+    ///
+    /// The gateway's routes send such pages the headers of CORS. One `*` can stand for the port, or for a part of the first
+    /// label of the host, as in `https://shop-*.example.com`. `file://` accepts the pages of Electron and Cordova.
     #[doc(alias = "CORS")]
     pub fn origin(mut self, origin: &str) -> Self {
-        let normal = normal_origin(origin);
-        let advice = "is no origin: write `https://HOST` or `https://HOST:PORT`, in lower case and without a path, a wildcard or the default port";
-        self.refuse_if(normal.as_deref() != Some(origin), origin, advice);
-        self.listing.origins.push(origin.to_owned());
+        let is_valid = self.listing.origins.insert(origin);
+        let advice = "is no origin: write `https://HOST` or `https://HOST:PORT`, in lower case and without a path or the default port. One `*` may stand for the port, or in the first of at least three labels";
+        self.refuse_if(!is_valid, origin, advice);
+        self
+    }
+
+    /// Closes the sockets of a user whenever the id of that user is published to a topic, as a `String`.
+    ///
+    /// Clients then connect again. So first make sure that the [`Authenticator`] refuses the user, or gives other claims.
+    #[doc(alias("kick", "revoke", "sign out"))]
+    pub fn disconnect_on(mut self, topic: &str) -> Self {
+        self.accept(Topic::new(topic));
+        self.disconnect_topics.push(topic.to_owned());
         self
     }
 
@@ -396,17 +512,24 @@ impl Gateway {
         node: &Node,
         hook: Box<dyn Authenticator>,
     ) -> Result<Arc<Shared>> {
-        let Self { listing, topics, queues, limits, mistake, .. } = self;
+        let Self { listing, topics, queues, notices, disconnect_topics, limits, mistake, .. } =
+            self;
         if let Some(mistake) = mistake {
             return Err(mistake);
         }
         limits.check()?;
 
-        let cx = RouteContext { node: node.clone(), limits, queues };
+        let rooms = PresenceRooms::new(node.clone(), limits.presence_grace);
+        let cx = RouteContext { node: node.clone(), limits, queues, notices, rooms };
         for route in topics {
             route.subscribe(&cx).await?;
         }
-        Ok(Shared::start(cx, listing, hook).into())
+
+        let shared = Shared::start(cx, listing, hook);
+        for topic in disconnect_topics {
+            shared.sockets.disconnect_on(node, &topic).await?;
+        }
+        Ok(shared.into())
     }
 
     fn add_procedure<Q, R>(

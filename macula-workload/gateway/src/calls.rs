@@ -94,7 +94,8 @@ impl ClientCall {
         mut self,
         cx: &RouteContext,
     ) -> ClientResult<AllowedCall> {
-        let call = cx.node.entity::<E>(self.to()).call(&self.take_body::<R>()?);
+        let request: R = json::decode_request(self.frame.body.take().as_deref())?;
+        let call = cx.node.entity::<E>(self.to()).call(&request);
         let call = match self.identity {
             Some(SocketCallId { session, id }) => {
                 let done_below = self.frame.done_below.max(id.saturating_sub(SESSION_WINDOW));

@@ -41,6 +41,8 @@ pub struct Limits {
     pub view_interval: Duration,
     /// Time within which the token and the rules of an open socket are checked again. The default is ten minutes.
     pub token_age_max: Duration,
+    /// Time for which a user stays present after the last connection, so that a reload is no departure. The default is 2 s.
+    pub presence_grace: Duration,
 }
 
 impl Default for Limits {
@@ -60,6 +62,7 @@ impl Default for Limits {
             node_streams_max: 200_000,
             view_interval: Duration::from_millis(10),
             token_age_max: Duration::from_secs(600),
+            presence_grace: Duration::from_secs(2),
         }
     }
 }
@@ -74,6 +77,10 @@ impl Limits {
             (self.user_rate_max > 0, "a `user_rate_max` above zero"),
             (self.connection_calls_max > 0, "a `connection_calls_max` above zero"),
             (self.token_age_max.as_secs() >= 2, "a `token_age_max` of at least 2 s"),
+            (
+                self.presence_grace <= Duration::from_hours(24),
+                "a `presence_grace` of at most a day",
+            ),
         ];
         let broken = rules.iter().find(|(holds, _)| !holds);
         broken.map_or(Ok(()), |(_, rule)| Err(misconfigured(format!("the gateway needs {rule}"))))

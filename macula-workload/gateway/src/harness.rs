@@ -20,7 +20,7 @@ use crate::json::{self, JsonText};
 use crate::patch::{self, ViewChange};
 use crate::proto::{ClientConnection, GatewayPhase, Input, Output};
 use crate::proxy::TrustedProxies;
-use crate::wire::{ClientFrame, GatewayFrame};
+use crate::wire::{ClientFrame, GatewayFrame, ProtocolRevision};
 
 const OPEN_MAX: usize = 2;
 const TOKEN_LIFETIME: Duration = Duration::from_secs(30);
@@ -84,19 +84,40 @@ pub fn fuzz_http(data: &[u8]) {
     check_token(first);
 }
 
-/// Checks the patch between two values against another implementation of RFC 6902.
+/// Checks the patches between two values against another implementation of RFC 6902.
 pub(crate) fn check_patch(old: &RawValue, new: &RawValue) {
     let parse = |text: &RawValue| json_scan::parse::<Value>(text.get().as_bytes()).unwrap();
-    match patch::diff(old, new) {
-        ViewChange::None => assert_eq!(parse(old), parse(new)),
-        ViewChange::Whole => assert_ne!(old.get(), new.get()),
-        ViewChange::Patch(text) => {
-            assert!(text.get().len() < new.get().len());
-            let operations: json_patch::Patch = serde_json::from_value(parse(&text)).unwrap();
-            let mut view = parse(old);
-            json_patch::patch(&mut view, &operations).unwrap();
-            assert_eq!(view, parse(new));
+    for revision in [ProtocolRevision::First, ProtocolRevision::Second] {
+        match patch::diff(old, new, revision) {
+            ViewChange::None => assert_eq!(parse(old), parse(new)),
+            ViewChange::Whole => assert_ne!(old.get(), new.get()),
+            ViewChange::Patch(text) => {
+                assert!(text.get().len() < new.get().len());
+                let mut view = parse(old);
+                apply_patch(&mut view, &parse(&text), revision);
+                assert_eq!(view, parse(new));
+            }
         }
+    }
+}
+
+/// Applies a patch as a client of a revision does.
+pub(crate) fn apply_patch(view: &mut Value, operations: &Value, revision: ProtocolRevision) {
+    for operation in operations.as_array().unwrap() {
+        let text = |field| operation.get(field).and_then(Value::as_str).unwrap();
+        let number = |field| usize::try_from(operation.get(field)?.as_u64()?).ok();
+        let is_of_first = ["add", "remove", "replace"].contains(&text("op"));
+        assert!(is_of_first || revision > ProtocolRevision::First, "{operation}");
+
+        if !["append", "splice"].contains(&text("op")) {
+            json_patch::patch(view, &[serde_json::from_value(operation.clone()).unwrap()]).unwrap();
+            continue;
+        }
+        let target = view.pointer_mut(text("path")).unwrap();
+        let mut characters = Vec::from_iter(target.as_str().unwrap().chars());
+        let at = number("at").unwrap_or(characters.len());
+        characters.splice(at..at + number("remove").unwrap_or(0), text("value").chars());
+        *target = String::from_iter(characters).into();
     }
 }
 
@@ -145,7 +166,7 @@ fn check_token(json: &[u8]) {
 struct SocketModel {
     /// First user, and the end of the last token.
     token: Option<(String, Instant)>,
-    calls: BTreeMap<u64, ClientResult<JsonText>>,
+    calls: BTreeMap<u64, GatewayFrame>,
     streams: BTreeSet<u64>,
     attempts: BTreeSet<(u64, u64)>,
     last_claim: u64,
@@ -186,7 +207,9 @@ impl SocketModel {
             }
             Output::Call(id, call) => {
                 assert!(is_valid(&call.user) && self.calls.len() < OPEN_MAX);
-                assert!(self.calls.insert(id, echo(call.frame.body.as_deref())).is_none());
+                let end = echo(call.frame.body.as_deref())
+                    .map_or_else(GatewayFrame::Error, GatewayFrame::reply);
+                assert!(self.calls.insert(id, end).is_none());
             }
             Output::Open(id, user, _) => {
                 assert!(
@@ -199,6 +222,7 @@ impl SocketModel {
                 assert!(self.streams.contains(&id) && self.attempts.remove(&(id, result.claim)));
             }
             Output::Emit(id, emit) => assert!(self.attempts.contains(&(id, emit.claim))),
+            Output::Set(id, _) => assert!(self.streams.contains(&id)),
             Output::Send(Some(id), GatewayFrame::Job { claim, .. }) => {
                 assert!(self.attempts.insert((id, claim)));
             }

@@ -1,6 +1,8 @@
 //! HTTP routes of the gateway: the upgrade to a WebSocket, plain calls, and the client for browsers.
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
@@ -13,7 +15,9 @@ use axum::http::header::{
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::{any, get, post};
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http_body_util::LengthLimitError;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::counted_bytes;
@@ -24,9 +28,10 @@ use crate::addresses::AddressPermit;
 use crate::auth::{authenticate, invalid_token, time_left};
 use crate::calls::ClientCall;
 use crate::error::{ClientFailure, ClientResult};
+use crate::origins::ListedOrigins;
 use crate::proto::{GatewayPhase, stopping};
 use crate::session::SocketSession;
-use crate::shared::Shared;
+use crate::shared::{CallReply, Shared};
 use crate::wire::{CallFrame, PROTOCOL};
 
 /// Time in which a client has to begin its first request, and to send a body.
@@ -42,19 +47,50 @@ pub(crate) struct GatewayRejection {
     failure: ClientFailure,
 }
 
+/// Call that goes on in a task if it is dropped. A server drops the handler of a client that has gone, such as a closed tab.
+struct OutlivingCall(Option<BoxFuture<'static, Result<Response, GatewayRejection>>>);
+
 pub(crate) fn router(shared: Arc<Shared>) -> Router {
     let client = (
         [(CONTENT_TYPE, "text/javascript; charset=utf-8"), (CACHE_CONTROL, "no-cache")],
         include_str!("client.js"),
     );
-    let mut router = Router::new().route("/socket", get(upgrade)).route("/client.js", get(client));
+    let origins = &shared.origins;
+    // HTTP/2 opens a WebSocket with `CONNECT`.
+    let mut router = Router::new().route("/socket", any(upgrade));
+    router = router.route("/client.js", origins.with_cors(get(client)));
+
     // A program that lists no such entry may have routes of its own with these names.
     let listed = ["results", "cancellations"].into_iter().filter(|group| shared.has_calls(group));
     for group in ["entities", "procedures", "queues"].into_iter().chain(listed) {
-        let handler = move |State(shared), path, request| call(shared, group, path, request);
-        router = router.route(&format!("/{group}/{{*gateway_route}}"), post(handler));
+        let handler = move |State(shared), path, request| {
+            OutlivingCall(Some(call(shared, group, path, request).boxed()))
+        };
+        let path = format!("/{group}/{{*gateway_route}}");
+        router = router.route(&path, origins.with_cors(post(handler)));
     }
     router.with_state(shared)
+}
+
+impl Future for OutlivingCall {
+    type Output = Result<Response, GatewayRejection>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(mut call) = self.0.take() else { return Poll::Pending };
+        let polled = call.poll_unpin(cx);
+        if polled.is_pending() {
+            self.0 = Some(call);
+        }
+        polled
+    }
+}
+
+impl Drop for OutlivingCall {
+    fn drop(&mut self) {
+        if let (Some(call), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) {
+            runtime.spawn(call.map(drop));
+        }
+    }
 }
 
 async fn upgrade(
@@ -85,13 +121,13 @@ async fn upgrade(
 }
 
 /// Accepts programs, which send no origin, pages of the gateway's own host, and listed origins.
-fn check_origin(listed: &[String], head: &Parts) -> ClientResult<()> {
+fn check_origin(listed: &ListedOrigins, head: &Parts) -> ClientResult<()> {
     let Some(origin) = header(&head.headers, ORIGIN.as_str())? else { return Ok(()) };
     let own =
         header(&head.headers, HOST.as_str())?.or_else(|| Some(head.uri.authority()?.as_str()));
     let host = origin.strip_prefix("https://").or_else(|| origin.strip_prefix("http://"));
     let is_own = host.is_some() && host == own;
-    if is_own || listed.iter().any(|allowed| allowed == origin) {
+    if is_own || listed.contains(origin) {
         return Ok(());
     }
 
@@ -136,7 +172,9 @@ async fn call(
             Err(stopping().into())
         }
         Err(failure) => Err(failure.into()),
-        Ok((reply, permit)) => Ok(json(counted_bytes::new(reply.get().to_owned(), permit))),
+        Ok(CallReply { value, permit, .. }) => {
+            Ok(json(counted_bytes::new(value.get().to_owned(), permit)))
+        }
     }
 }
 

@@ -18,7 +18,7 @@ use crate::calls::{AllowedCall, ClientCall};
 use crate::error::{ClientFailure, ClientResult, isolate, isolate_future};
 use crate::json::{self, JsonText};
 use crate::proto::stopping;
-use crate::route::{AllowedStream, ClientStreamRequest, RouteContext};
+use crate::route::{AllowedStream, ClientStreamRequest, RouteContext, StreamHandle};
 use crate::wire::GatewayFrame;
 
 /// Facts from which a rule tells whose job a client has named. A queue keeps them with the result, unlike the job's content.
@@ -94,7 +94,7 @@ fn output_frame<T: Serialize>(
         }
         Some(OutputEvent::Restart) => GatewayFrame::Restart,
         Some(_) => GatewayFrame::Gap,
-        None => GatewayFrame::Reply { value: json::encode(&(), usize::MAX)? },
+        None => GatewayFrame::reply(json::encode(&(), usize::MAX)?),
     })
 }
 
@@ -105,7 +105,7 @@ pub(crate) fn open_result<J: Job>(
 ) -> ClientResult<AllowedStream> {
     let job = RequestedJob::new(cx, J::QUEUE, open.to(), open.user, rule)?;
     Ok(job.stream(|job| {
-        let reply = async move { Ok(GatewayFrame::Reply { value: job.result::<J>().await? }) };
+        let reply = async move { Ok(GatewayFrame::reply(job.result::<J>().await?)) };
         stream::once(isolate_future(reply)).boxed()
     }))
 }
@@ -209,7 +209,7 @@ impl RequestedJob {
             Ok(stream::iter([Ok(GatewayFrame::Opened)]).chain(frames(self)))
         });
         let frames = allowed.try_flatten_stream().map(|it| it.unwrap_or_else(GatewayFrame::Error));
-        AllowedStream { request, frames: frames.boxed(), worker: None }
+        AllowedStream { request, frames: frames.boxed(), handle: StreamHandle::None }
     }
 
     async fn result<J: Job>(&self) -> ClientResult<JsonText> {

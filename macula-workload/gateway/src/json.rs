@@ -16,16 +16,33 @@ use crate::error::{ClientFailure, ClientResult};
 /// Maximum nesting of arrays and objects in a body.
 pub(crate) const DEPTH_MAX: usize = 24;
 
+/// The same for a request to an entity. The mesh takes 64 levels there, and a reply may wrap the value in a few more.
+const REQUEST_DEPTH_MAX: usize = 56;
+
 /// Encoded value. Clones share the text.
 pub(crate) type JsonText = Arc<RawValue>;
 
 /// Decodes the body of a client. No body stands for `null`, or for an object without its optional fields.
 pub(crate) fn decode<T: DeserializeOwned + Serialize>(body: Option<&RawValue>) -> ClientResult<T> {
+    decode_within(body, DEPTH_MAX)
+}
+
+/// As [`decode`], for a request to an entity.
+pub(crate) fn decode_request<T: DeserializeOwned + Serialize>(
+    body: Option<&RawValue>,
+) -> ClientResult<T> {
+    decode_within(body, REQUEST_DEPTH_MAX)
+}
+
+fn decode_within<T: DeserializeOwned + Serialize>(
+    body: Option<&RawValue>,
+    depth_max: usize,
+) -> ClientResult<T> {
     let refuse = |reason: &dyn std::fmt::Display| {
         ClientFailure::invalid(format!("the body is refused: {reason}"))
     };
     let text = body.map_or("", RawValue::get).as_bytes();
-    check_nesting(text, DEPTH_MAX).map_err(|error| refuse(&error))?;
+    check_nesting(text, depth_max).map_err(|error| refuse(&error))?;
 
     // Only the second pass keeps track of the field, which is slower.
     let value = serde_json::from_str(body.map_or("null", RawValue::get)).or_else(|_| {

@@ -76,7 +76,8 @@
 //! | method | lets a client |
 //! |---|---|
 //! | [`Gateway::call`] | call an entity |
-//! | [`Gateway::view`] | follow an entity |
+//! | [`Gateway::view`], [`Gateway::view_with`] | follow an entity |
+//! | [`Gateway::presence`] | join an entity, and see who else has |
 //! | [`Gateway::procedure`], [`Gateway::idempotent_procedure`] | call a procedure |
 //! | [`Gateway::topic`] | subscribe to messages |
 //! | [`Gateway::enqueue`] | add jobs to a queue |
@@ -89,7 +90,7 @@
 //!
 //! Each client presents a token, which an [`Authenticator`] turns into a [`User`](macula_workload::User). An async function
 //! such as `look_up_session` above is one. For the tokens of an OpenID provider, pass `Jwt::issuer(url, audience)?` instead.
-//! The handler of an entity gets the user from [`cx.user()`](macula_workload::entity::EntityContext::user).
+//! [`Guests`] admits visitors without a login. The handler of an entity gets the user from [`cx.user()`](macula_workload::entity::EntityContext::user).
 //!
 //! # Your own routes, and TLS
 //!
@@ -105,8 +106,7 @@
 //! | `jwt` | `Jwt`, the [`Authenticator`] for tokens of OpenID providers and for tokens that your program signs |
 //! | `test-util` | a fuzz target for the tests of Macula itself; programs do not need it |
 //!
-//! The manual in the repository has more in `docs/gateway.md`, `docs/gateway-typescript.md`, `docs/gateway-python.md` and
-//! `docs/gateway-protocol.md`.
+//! The manual in the repository has more in `docs/gateway.md`, and in the other pages whose names begin with `gateway`.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc(test(attr(allow(unused))))]
 
@@ -118,6 +118,7 @@ mod builder;
 mod calls;
 mod config;
 mod error;
+mod guests;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
 pub mod harness;
@@ -129,7 +130,9 @@ mod jwt;
 mod listener;
 #[doc(hidden)]
 pub mod metrics;
+mod origins;
 mod patch;
+mod presence;
 mod proto;
 mod proxy;
 mod rate;
@@ -138,6 +141,7 @@ mod schema;
 mod server;
 mod session;
 mod shared;
+mod sockets;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -151,13 +155,17 @@ mod work;
 pub use auth::Authenticator;
 pub use builder::Gateway;
 pub use config::Limits;
+pub use guests::Guests;
 pub use jobs::JobOrigin;
 #[cfg(feature = "jwt")]
 pub use jwt::Jwt;
 pub use listener::{Serve, serve};
+pub use presence::spawn_presence;
 
 /// Rust examples of the manual, as doc tests.
 #[cfg(all(doctest, feature = "jwt"))]
 #[doc = include_str!("../../../docs/gateway.md")]
+#[doc = include_str!("../../../docs/gateway-identity.md")]
+#[doc = include_str!("../../../docs/gateway-presence.md")]
 #[derive(Debug)]
 pub struct GatewayManual;

@@ -7,7 +7,7 @@
 //! 1. Calls and streams begin only in [`State::Ready`], which ends with the token. The id of its user never changes.
 //! 2. The ids of the open calls and streams are distinct, and their numbers are within the limits of a connection.
 //! 3. Each attempt belongs to an open stream, and passes on at most one result or one abort.
-//! 4. The client gets one check of a token for its `hello`, and one for each `renew` of the gateway.
+//! 4. One token is checked at a time, so an older one never replaces a newer one. At most two further ones wait.
 //! 5. [`Output::Close`] is the last output. Until then, a timer is always set.
 
 use std::collections::VecDeque;
@@ -18,12 +18,15 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_workload::{ErrorCode, User};
+use serde_json::value::RawValue;
 
 use crate::calls::{ClientCall, SocketCallId, session_number};
 use crate::config::Limits;
 use crate::error::{ClientFailure, ClientResult};
-use crate::json::JsonText;
-use crate::wire::{ClientFrame, EmitFrame, GatewayFrame, OpenFrame, ResultFrame};
+use crate::wire::{
+    ClientFrame, ClientGreeting, EmitFrame, GatewayFrame, OpenFrame, ProtocolRevision, ResultFrame,
+    SetFrame,
+};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -31,6 +34,9 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 
 const SILENCE_MAX: Duration = Duration::from_secs(45);
+
+/// Longest silence that a worker can announce for the time of its attempts.
+const WORKER_SILENCE_MAX: Duration = Duration::from_secs(3_600);
 
 /// Shortest and longest time before the end of a token at which the client is asked for a new one.
 const RENEW_LEAD_MIN: Duration = Duration::from_millis(500);
@@ -52,10 +58,13 @@ pub(crate) enum Input {
     Frame(ClientResult<ClientFrame>),
     /// The user of a token, and the time that the token has left.
     Authenticated(ClientResult<(User, Duration)>),
-    CallEnded(u64, ClientResult<JsonText>),
+    /// Reply or error of a call.
+    CallEnded(u64, GatewayFrame),
     /// Frame of a stream. An error or a reply is the last one.
     Stream(u64, GatewayFrame),
     Phase(GatewayPhase),
+    /// A newer socket has replaced this one, or the program has ended the sockets of the user.
+    Evicted(ClientFailure),
 }
 
 #[derive(Debug)]
@@ -72,6 +81,7 @@ pub(crate) enum Output {
     },
     Result(u64, ResultFrame),
     Emit(u64, EmitFrame),
+    Set(u64, SetFrame),
     Close(ClientFailure),
 }
 
@@ -91,9 +101,18 @@ enum Timer {
 #[derive(Debug)]
 enum State {
     AwaitsHello,
-    Authenticating { session: String },
+    Authenticating(ClientGreeting),
     Ready { user: User, session: u64, awaits_token: bool },
     Closed,
+}
+
+/// Token of a ready socket that is being checked, or waits for that.
+#[derive(Debug)]
+struct TokenCheck {
+    /// Id of the request, if the client has sent the token by itself.
+    id: Option<u64>,
+    /// `None` once the check has begun.
+    token: Option<String>,
 }
 
 /// Job that the client runs.
@@ -107,12 +126,16 @@ struct StreamAttempt {
 pub(crate) struct ClientConnection {
     limits: Limits,
     state: State,
+    revision: ProtocolRevision,
+    checks: VecDeque<TokenCheck>,
     calls: Vec<u64>,
     streams: Vec<u64>,
     attempts: Vec<StreamAttempt>,
     /// True while the node drains, and the client has been asked to connect to another one.
     is_moving: bool,
     heard_at: Instant,
+    /// Time for which the client may be silent while it runs a job, whose handler may block its whole process.
+    worker_silence: Duration,
     frames: TokenBucket,
     timers: TimerQueue<Timer>,
     outputs: VecDeque<Output>,
@@ -128,11 +151,14 @@ impl ClientConnection {
         Self {
             limits,
             state: State::AwaitsHello,
+            revision: ProtocolRevision::First,
+            checks: VecDeque::new(),
             calls: Vec::new(),
             streams: Vec::new(),
             attempts: Vec::new(),
             is_moving: false,
             heard_at: now,
+            worker_silence: SILENCE_MAX,
             frames: TokenBucket::full(now, TokenRate::per_second(limits.frame_rate_max)),
             timers,
             outputs: VecDeque::new(),
@@ -142,6 +168,23 @@ impl ClientConnection {
     /// Returns false while the client is beyond its rate.
     pub(crate) fn takes_frames(&self) -> bool {
         self.timers.get(Timer::Resume).is_none()
+    }
+
+    pub(crate) const fn revision(&self) -> ProtocolRevision {
+        self.revision
+    }
+
+    /// Returns the content of `hello`, while its token is checked.
+    pub(crate) const fn greeting(&self) -> Option<&ClientGreeting> {
+        match &self.state {
+            State::Authenticating(greeting) => Some(greeting),
+            State::AwaitsHello | State::Ready { .. } | State::Closed => None,
+        }
+    }
+
+    /// Notes that the client has read from a full socket. No frame is read from such a socket, so this is its only sign of life.
+    pub(crate) const fn note_progress(&mut self, now: Instant) {
+        self.heard_at = now;
     }
 
     fn send(&mut self, id: Option<u64>, frame: GatewayFrame) {
@@ -182,27 +225,26 @@ impl ClientConnection {
         match (frame, &mut self.state) {
             (ClientFrame::Ping, _) => self.send(None, GatewayFrame::Pong),
             (ClientFrame::Pong, _) => {}
-            (ClientFrame::Hello { token, session }, State::AwaitsHello) => {
-                self.state = State::Authenticating { session };
+            (ClientFrame::Hello { token, greeting }, State::AwaitsHello) => {
+                self.revision = greeting.revision;
+                self.state = State::Authenticating(greeting);
                 self.timers.clear(Timer::Hello);
                 self.outputs.push_back(Output::Authenticate(token));
             }
             (ClientFrame::Hello { .. }, _)
-            | (_, State::AwaitsHello | State::Authenticating { .. } | State::Closed) => {
+            | (_, State::AwaitsHello | State::Authenticating(_) | State::Closed) => {
                 self.close(ErrorCode::Invalid, "send one `hello` first, and wait for `ready`");
             }
-            (ClientFrame::Token(token), State::Ready { awaits_token, .. }) => {
-                if *awaits_token {
-                    *awaits_token = false;
-                    self.outputs.push_back(Output::Authenticate(token));
-                }
-            }
             (
-                ClientFrame::Call(id, _) | ClientFrame::Open(id, _) | ClientFrame::Malformed(id, _),
+                ClientFrame::Call(id, _)
+                | ClientFrame::Open(id, _)
+                | ClientFrame::Token(Some(id), _)
+                | ClientFrame::Malformed(id, _),
                 _,
             ) if self.calls.contains(&id) || self.streams.contains(&id) => {
                 self.close(ErrorCode::Invalid, &format!("the id {id} is in use"));
             }
+            (ClientFrame::Token(id, token), _) => self.on_token(id, token),
             (ClientFrame::Call(id, call), _)
                 if self.calls.len() >= self.limits.connection_calls_max =>
             {
@@ -216,24 +258,55 @@ impl ClientConnection {
                 self.outputs.push_back(Output::Call(id, call));
                 self.extend_move(now);
             }
-            (ClientFrame::Open(id, _), _)
-                if self.streams.len() >= self.limits.connection_streams_max =>
-            {
-                let refusal =
-                    ClientFailure::overloaded("connection_streams_max", self.streams.len());
-                self.send(Some(id), GatewayFrame::Error(refusal));
-            }
             (ClientFrame::Open(id, frame), State::Ready { user, .. }) => {
-                self.streams.push(id);
-                self.outputs.push_back(Output::Open(id, user.clone(), frame));
+                let user = user.clone();
+                self.on_open(id, user, frame);
             }
             (ClientFrame::Malformed(id, failure), _) => {
                 self.send(Some(id), GatewayFrame::Error(failure));
             }
             (ClientFrame::End(id), _) => self.end_stream(id, true),
             (ClientFrame::Emit(id, emit), _) => self.on_emit(id, emit),
-            // The attempt was aborted meanwhile.
-            (ClientFrame::Result(..), _) => {}
+            (ClientFrame::Set(id, set), _) if self.streams.contains(&id) => {
+                self.outputs.push_back(Output::Set(id, set));
+            }
+            // The attempt was aborted meanwhile, or the stream has ended.
+            (ClientFrame::Result(..) | ClientFrame::Set(..), _) => {}
+        }
+    }
+
+    fn on_open(&mut self, id: u64, user: User, frame: OpenFrame) {
+        if self.streams.len() >= self.limits.connection_streams_max {
+            let refusal = ClientFailure::overloaded("connection_streams_max", self.streams.len());
+            return self.send(Some(id), GatewayFrame::Error(refusal));
+        }
+
+        let silence = Duration::from_millis(frame.silence_ms.unwrap_or(0));
+        self.worker_silence = self.worker_silence.max(silence).min(WORKER_SILENCE_MAX);
+        self.streams.push(id);
+        self.outputs.push_back(Output::Open(id, user, frame));
+    }
+
+    fn on_token(&mut self, id: Option<u64>, token: String) {
+        let State::Ready { awaits_token, .. } = &mut self.state else { return };
+        if id.is_none() && !std::mem::take(awaits_token) {
+            return;
+        }
+        if id.is_some() && self.checks.iter().any(|check| check.id.is_some()) {
+            let reason = "wait for the response to the last token";
+            return self
+                .send(id, GatewayFrame::Error(ClientFailure::new(ErrorCode::Overloaded, reason)));
+        }
+
+        // A newer answer to `renew` replaces one that still waits.
+        self.checks.retain(|check| id.is_some() || check.id.is_some() || check.token.is_none());
+        self.checks.push_back(TokenCheck { id, token: Some(token) });
+        self.check_next_token();
+    }
+
+    fn check_next_token(&mut self) {
+        if let Some(token) = self.checks.front_mut().and_then(|check| check.token.take()) {
+            self.outputs.push_back(Output::Authenticate(token));
         }
     }
 
@@ -244,27 +317,41 @@ impl ClientConnection {
     }
 
     fn on_authenticated(&mut self, now: Instant, result: ClientResult<(User, Duration)>) {
-        let (new, left) = match result {
-            Ok(accepted) => accepted,
+        let request = self.checks.pop_front().and_then(|check| check.id);
+        let response = match result {
+            Ok((user, left)) => {
+                self.accept(now, user, left);
+                GatewayFrame::reply(RawValue::NULL.to_owned().into())
+            }
             // An outage of the identity provider ends no token early.
             Err(failure)
                 if failure.code == ErrorCode::Unavailable
                     && matches!(self.state, State::Ready { .. }) =>
             {
-                return self.schedule_renewal(now);
+                self.schedule_renewal(now);
+                GatewayFrame::Error(failure)
             }
             Err(failure) => return self.close_with(failure),
         };
 
+        if matches!(self.state, State::Closed) {
+            return;
+        }
+        if request.is_some() {
+            self.send(request, response);
+        }
+        self.check_next_token();
+    }
+
+    /// Takes on the user of a token that is valid for the time `left`.
+    fn accept(&mut self, now: Instant, new: User, left: Duration) {
         match &mut self.state {
-            State::Authenticating { session } => {
-                let session = session_number(&new, session);
+            State::Authenticating(greeting) => {
+                let session = session_number(&new, &greeting.session);
                 let user = new.id().to_owned();
                 let Limits { connection_calls_max: calls_max, frame_len_max, .. } = self.limits;
-                self.send(
-                    None,
-                    GatewayFrame::Ready { user, calls_max, frame_len_max, takes_output: true },
-                );
+                let revision = ProtocolRevision::LATEST as u8;
+                self.send(None, GatewayFrame::Ready { user, calls_max, frame_len_max, revision });
                 self.state = State::Ready { user: new, session, awaits_token: false };
             }
             State::Ready { user, .. } if user.id() == new.id() => {
@@ -346,6 +433,17 @@ impl ClientConnection {
         }
     }
 
+    fn check_silence(&mut self, now: Instant) {
+        let limit = if self.attempts.is_empty() { SILENCE_MAX } else { self.worker_silence };
+        if now >= self.heard_at + limit {
+            let reason = format!("no frame has arrived for {} s", limit.as_secs());
+            return self.close(ErrorCode::Unavailable, &reason);
+        }
+
+        // A frame only notes its time, so the timer is moved when it fires. The longer limit ends with the last attempt.
+        self.timers.set(Timer::Silence, (self.heard_at + limit).min(now + SILENCE_MAX));
+    }
+
     fn finish_move(&mut self) {
         let is_idle = self.calls.is_empty() && self.attempts.is_empty();
         if self.is_moving && is_idle && self.timers.get(Timer::Move).is_none() {
@@ -365,14 +463,10 @@ impl Machine for ClientConnection {
         match input {
             _ if matches!(self.state, State::Closed) => {}
             Input::Frame(Ok(frame)) => self.on_frame(now, frame),
-            Input::Frame(Err(failure)) => self.close_with(failure),
+            Input::Frame(Err(failure)) | Input::Evicted(failure) => self.close_with(failure),
             Input::Authenticated(result) => self.on_authenticated(now, result),
-            Input::CallEnded(id, result) => {
+            Input::CallEnded(id, frame) => {
                 remove(&mut self.calls, id);
-                let frame = match result {
-                    Ok(value) => GatewayFrame::Reply { value },
-                    Err(failure) => GatewayFrame::Error(failure),
-                };
                 self.send(Some(id), frame);
             }
             Input::Stream(id, frame) => self.on_stream(id, frame),
@@ -399,13 +493,7 @@ impl Machine for ClientConnection {
                     self.timers.set(Timer::Ping, now + PING_INTERVAL);
                     self.send(None, GatewayFrame::Ping);
                 }
-                // A frame only notes its time, so the timer is moved when it fires.
-                Timer::Silence if now < self.heard_at + SILENCE_MAX => {
-                    self.timers.set(Timer::Silence, self.heard_at + SILENCE_MAX);
-                }
-                Timer::Silence => {
-                    self.close(ErrorCode::Unavailable, "no frame has arrived for 45 s");
-                }
+                Timer::Silence => self.check_silence(now),
                 Timer::Resume => self.pace(now),
                 Timer::Move => self.finish_move(),
             }

@@ -13,7 +13,9 @@ use tokio::sync::Semaphore;
 
 use crate::config::Limits;
 use crate::error::ClientResult;
-use crate::wire::{EmitFrame, GatewayFrame, OpenFrame, ResultFrame};
+use crate::presence::{PresenceConnection, PresenceNotices, PresenceRooms};
+use crate::views::ViewCursor;
+use crate::wire::{EmitFrame, GatewayFrame, OpenFrame, ProtocolRevision, ResultFrame};
 
 /// Node and limits with which a gateway runs.
 #[derive(Debug)]
@@ -21,6 +23,9 @@ pub(crate) struct RouteContext {
     pub(crate) node: Node,
     pub(crate) limits: Limits,
     pub(crate) queues: BTreeMap<&'static str, ListedQueue>,
+    /// Requests that tell an entity of its users, by kind.
+    pub(crate) notices: BTreeMap<&'static str, PresenceNotices>,
+    pub(crate) rooms: Arc<PresenceRooms>,
 }
 
 /// Function that gets a user and a job of the listed type.
@@ -44,6 +49,7 @@ pub(crate) struct ListedQueue {
 pub(crate) struct ClientStreamRequest<'a> {
     pub(crate) user: &'a User,
     pub(crate) frame: &'a OpenFrame,
+    pub(crate) revision: ProtocolRevision,
     /// Bytes that the unsent messages of the connection may still take.
     pub(crate) budget: &'a Arc<Semaphore>,
 }
@@ -59,7 +65,15 @@ pub(crate) struct AllowedStream {
     /// Encoded request of a view. If a new token leads to another one, that stream replaces the open one.
     pub(crate) request: Bytes,
     pub(crate) frames: BoxStream<'static, GatewayFrame>,
-    pub(crate) worker: Option<Arc<dyn WorkerInputs>>,
+    pub(crate) handle: StreamHandle,
+}
+
+/// Part of a stream that its socket uses beside the frames.
+pub(crate) enum StreamHandle {
+    None,
+    View(Arc<ViewCursor>),
+    Presence(Arc<PresenceConnection>),
+    Worker(Arc<dyn WorkerInputs>),
 }
 
 /// Receiver of the frames that the client of a worker sends.

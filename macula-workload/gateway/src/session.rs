@@ -2,6 +2,9 @@
 //!
 //! While the socket takes no bytes, the task reads no frame and polls no stream. So only the replies to open calls can queue.
 
+mod calls;
+mod streams;
+
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -9,32 +12,32 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use axum::body::Bytes;
 use axum::extract::ws::{CloseCode, CloseFrame, Message, WebSocket, close_code};
-use futures_util::future::BoxFuture;
-use futures_util::stream::{
-    AbortHandle, Abortable, BoxStream, FuturesUnordered, SelectAll, abortable,
-};
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::machine::Machine as _;
 use macula_workload::{ErrorCode, User};
-use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Sleep;
 use tungstenite::error::ProtocolError;
 
+use self::calls::{EndedCall, SocketCalls};
+use self::streams::SocketStreams;
 use crate::auth::authenticate;
-use crate::calls::ClientCall;
 use crate::error::{ClientFailure, ClientResult};
 use crate::metrics::CLOSED;
 use crate::proto::{ClientConnection, GatewayPhase, Input, Output};
-use crate::route::{AllowedStream, ClientStreamRequest, WorkerInputs};
-use crate::shared::Shared;
+use crate::shared::{CallReply, Shared};
+use crate::sockets::SocketEntry;
 use crate::usage::UsagePermit;
-use crate::wire::{CallFrame, ClientFrame, GatewayFrame, OpenFrame};
+use crate::wire::{ClientFrame, GatewayFrame};
 
 /// Number of inputs from one source after which other sources and sockets have their turn.
 const TURN_INPUTS_MAX: usize = 64;
+
+/// Number of unsent messages for which an idle socket keeps its memory.
+const UNSENT_CAPACITY: usize = 8;
 
 /// Time for the last frames of a socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,17 +49,18 @@ pub(crate) struct SocketSession {
     shared: Arc<Shared>,
     socket: WebSocket,
     permit: UsagePermit,
+    /// `None` until the user is known.
+    entry: Option<SocketEntry>,
     machine: ClientConnection,
     timer: Pin<Box<Sleep>>,
+    writer: WriterState,
     unsent: VecDeque<Message>,
     /// Calls count until the socket has taken their replies, so that the limits of a user bound that memory.
     unsent_calls: Vec<UsagePermit>,
-    /// Calls, the check of a token, and the wait for the next phase.
-    tasks: FuturesUnordered<BoxFuture<'static, (Input, Option<UsagePermit>)>>,
-    turns: Vec<SocketEntityLock>,
-    streams: Vec<SocketStream>,
-    stream_frames: SelectAll<Abortable<BoxStream<'static, Input>>>,
-    message_budget: Arc<Semaphore>,
+    calls: SocketCalls,
+    streams: SocketStreams,
+    /// Replies that wait for views, the check of a token, and the waits for the next phase and for an eviction.
+    tasks: FuturesUnordered<BoxFuture<'static, TaskEnd>>,
     /// True if a source has changed since it was polled.
     polls_again: bool,
     /// Status for the close frame after an unreadable frame, which says more than the code of the error.
@@ -64,25 +68,22 @@ pub(crate) struct SocketSession {
     has_ended: bool,
 }
 
-/// Lock that orders the calls of a socket to one entity. Each open call has a clone.
-struct SocketEntityLock {
-    entity: String,
-    lock: Arc<Mutex<()>>,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WriterState {
+    Ready,
+    Full,
+    /// The client is gone. The frames that it has sent before are still read, so that their calls run.
+    Failed,
 }
 
-struct SocketStream {
-    id: u64,
-    frame: OpenFrame,
-    request: Bytes,
-    worker: Option<Arc<dyn WorkerInputs>>,
-    abort: AbortHandle,
-    _permit: UsagePermit,
-}
-
-impl Drop for SocketStream {
-    fn drop(&mut self) {
-        self.abort.abort();
-    }
+enum TaskEnd {
+    Input(Input),
+    /// The wait for the views is over. `is_shown` is false if the deadline has ended it.
+    Reply {
+        id: u64,
+        reply: CallReply,
+        is_shown: bool,
+    },
 }
 
 impl SocketSession {
@@ -99,15 +100,15 @@ impl SocketSession {
             shared,
             socket,
             permit,
+            entry: None,
             machine: ClientConnection::new(now, limits),
             timer: Box::pin(tokio::time::sleep_until(now.into())),
+            writer: WriterState::Ready,
             unsent: VecDeque::new(),
             unsent_calls: Vec::new(),
+            calls: SocketCalls::default(),
+            streams: SocketStreams::new(limits.value_len_max),
             tasks: FuturesUnordered::new(),
-            turns: Vec::new(),
-            streams: Vec::new(),
-            stream_frames: SelectAll::new(),
-            message_budget: Semaphore::new(limits.value_len_max).into(),
             polls_again: false,
             close_status: None,
             has_ended: false,
@@ -125,11 +126,26 @@ impl SocketSession {
         let _hold = self.shared.cx.node.drain_signal().hold("gateway sockets");
         poll_fn(|cx| self.poll(cx)).await;
 
-        self.tasks.clear();
-        self.stream_frames.clear();
-        self.streams.clear();
         // Boxed, so that an idle socket has no memory for it.
-        drop(Box::pin(tokio::time::timeout(CLOSE_TIMEOUT, self.close())).await);
+        Box::pin(self.finish()).await;
+    }
+
+    /// Closes the socket, and runs the calls that have arrived. Their client may have sent them just before its tab was closed.
+    async fn finish(mut self: Box<Self>) {
+        self.tasks.clear();
+        self.streams.clear();
+        let calls = std::mem::take(&mut self.calls);
+        let node = self.shared.cx.node.clone();
+
+        let close = async move { drop(tokio::time::timeout(CLOSE_TIMEOUT, self.close()).await) };
+        let calls = async {
+            tokio::select! {
+                biased;
+                _ = node.wait() => {}
+                () = calls.finish() => {}
+            }
+        };
+        tokio::join!(close, calls);
     }
 
     async fn close(&mut self) -> Result<(), axum::Error> {
@@ -149,7 +165,9 @@ impl SocketSession {
         let mut has_more = false;
         loop {
             self.polls_again = false;
-            for source in [Self::poll_tasks, Self::poll_socket, Self::poll_streams] {
+            for source in
+                [Self::poll_calls, Self::poll_tasks, Self::poll_socket, Self::poll_streams]
+            {
                 let mut inputs = 0;
                 while inputs < TURN_INPUTS_MAX
                     && !self.has_ended
@@ -171,36 +189,91 @@ impl SocketSession {
         if has_more {
             cx.waker().wake_by_ref();
         }
-        if self.write(cx) && matches!(self.socket.poll_flush_unpin(cx), Poll::Ready(Err(_))) {
-            self.has_ended = true;
+        if self.write(cx)
+            && self.writer != WriterState::Failed
+            && matches!(self.socket.poll_flush_unpin(cx), Poll::Ready(Err(_)))
+        {
+            self.fail_writer(cx);
         }
         if self.has_ended { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Gives the socket the unsent frames, and returns true if it takes more.
     fn write(&mut self, cx: &mut Context<'_>) -> bool {
-        while !self.has_ended
-            && let Poll::Ready(ready) = self.socket.poll_ready_unpin(cx)
-        {
-            let Some(frame) = self.unsent.pop_front() else {
-                self.unsent_calls.clear();
-                return true;
+        while !self.has_ended && self.writer != WriterState::Failed {
+            let Poll::Ready(ready) = self.socket.poll_ready_unpin(cx) else {
+                self.writer = WriterState::Full;
+                return false;
             };
-            self.has_ended = ready.and_then(|()| self.socket.start_send_unpin(frame)).is_err();
+            if self.writer == WriterState::Full {
+                self.writer = WriterState::Ready;
+                self.machine.note_progress(TokioClock.now());
+            }
+
+            let Some(frame) = self.unsent.pop_front() else { break };
+            if ready.and_then(|()| self.socket.start_send_unpin(frame)).is_err() {
+                self.fail_writer(cx);
+            }
         }
-        false
+        if self.has_ended {
+            return false;
+        }
+
+        // An idle socket does not keep the memory of a burst.
+        self.unsent.clear();
+        self.unsent.shrink_to(UNSENT_CAPACITY);
+        self.unsent_calls.clear();
+        true
+    }
+
+    fn fail_writer(&mut self, cx: &Context<'_>) {
+        self.writer = WriterState::Failed;
+        // The next poll reads the rest, and ends the session.
+        cx.waker().wake_by_ref();
+    }
+
+    fn poll_calls(&mut self, cx: &mut Context<'_>) -> Poll<Option<Input>> {
+        loop {
+            let Some(ended) = std::task::ready!(self.calls.poll_ended(cx)) else {
+                return Poll::Ready(None);
+            };
+            let EndedCall { id, result, awaited_views, deadline } = ended;
+            let reply = match result {
+                Ok(reply) => reply,
+                Err(failure) => {
+                    return Poll::Ready(Some(Input::CallEnded(id, GatewayFrame::Error(failure))));
+                }
+            };
+            let Some(entity) = awaited_views else {
+                return Poll::Ready(Some(self.reply(id, reply, false)));
+            };
+
+            // The reply keeps its turn meanwhile. So the versions before it have this call, and no later one of this socket.
+            let views = self.streams.views_of(&entity);
+            self.tasks.push(Box::pin(async move {
+                let shown = join_all(views.iter().map(|view| view.catch_up()));
+                let is_shown = tokio::time::timeout_at(deadline.into(), shown).await.is_ok();
+                TaskEnd::Reply { id, reply, is_shown }
+            }));
+            self.polls_again = true;
+        }
     }
 
     fn poll_tasks(&mut self, cx: &mut Context<'_>) -> Poll<Option<Input>> {
-        let Some((input, permit)) = std::task::ready!(self.tasks.poll_next_unpin(cx)) else {
-            return Poll::Ready(None);
-        };
-        self.unsent_calls.extend(permit);
-        Poll::Ready(Some(input))
+        Poll::Ready(std::task::ready!(self.tasks.poll_next_unpin(cx)).map(|end| match end {
+            TaskEnd::Input(input) => input,
+            TaskEnd::Reply { id, reply, is_shown } => self.reply(id, reply, is_shown),
+        }))
+    }
+
+    fn reply(&mut self, id: u64, reply: CallReply, is_shown: bool) -> Input {
+        let CallReply { value, permit, .. } = reply;
+        self.unsent_calls.push(permit);
+        Input::CallEnded(id, GatewayFrame::Reply { value, shown: is_shown })
     }
 
     fn poll_streams(&mut self, cx: &mut Context<'_>) -> Poll<Option<Input>> {
-        if self.write(cx) { self.stream_frames.poll_next_unpin(cx) } else { Poll::Pending }
+        if self.write(cx) { self.streams.poll_frame(cx) } else { Poll::Pending }
     }
 
     fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<Option<Input>> {
@@ -208,7 +281,12 @@ impl SocketSession {
             return Poll::Pending;
         }
 
-        let frame = match std::task::ready!(self.socket.poll_next_unpin(cx)) {
+        let message = match self.socket.poll_next_unpin(cx) {
+            Poll::Ready(message) => message,
+            Poll::Pending if self.writer == WriterState::Failed => None,
+            Poll::Pending => return Poll::Pending,
+        };
+        let frame = match message {
             Some(Ok(Message::Text(text))) => Some(ClientFrame::parse(&text)),
             Some(Ok(Message::Ping(_) | Message::Pong(_))) => Some(Ok(ClientFrame::Pong)),
             Some(Ok(Message::Binary(_))) => {
@@ -257,10 +335,14 @@ impl SocketSession {
 
     fn handle(&mut self, mut input: Input) {
         match &input {
-            Input::Authenticated(Ok((user, _))) if let Err(refusal) = self.permit.assign(user) => {
+            Input::Authenticated(Ok((user, _))) if let Err(refusal) = self.admit(user) => {
                 input = Input::Authenticated(Err(refusal));
             }
             &Input::Phase(last) => {
+                if let (GatewayPhase::Draining(_), Some(entry)) = (last, &self.entry) {
+                    entry.keep_beside_successor();
+                }
+
                 let mut phases = self.shared.phase.clone();
                 self.spawn(async move {
                     let next = phases.wait_for(|phase| *phase != last).await;
@@ -268,7 +350,8 @@ impl SocketSession {
                 });
             }
             // Such an error would be final for the client, although another node can serve it.
-            Input::CallEnded(_, Err(_)) | Input::Stream(_, GatewayFrame::Error(_))
+            Input::CallEnded(_, GatewayFrame::Error(_))
+            | Input::Stream(_, GatewayFrame::Error(_) | GatewayFrame::Stale(_))
                 if self.shared.is_ending() =>
             {
                 input = Input::Phase(GatewayPhase::Ended);
@@ -284,37 +367,69 @@ impl SocketSession {
         self.apply_outputs();
     }
 
+    /// Counts the socket for its user. The sockets that it replaces end first, because they count against the same limit.
+    fn admit(&mut self, user: &User) -> ClientResult<()> {
+        if let Some(greeting) = self.machine.greeting() {
+            let (entry, evicted) = self.shared.sockets.insert(user, greeting);
+            self.entry = Some(entry);
+            self.spawn(async {
+                Input::Evicted(evicted.await.unwrap_or_else(|_| ClientFailure::panicked()))
+            });
+        }
+        self.permit.assign(user)
+    }
+
     fn apply_outputs(&mut self) {
+        let revision = self.machine.revision();
         while let Some(output) = self.machine.poll_output() {
             match output {
-                Output::Send(id, frame) => self.unsent.push_back(frame.encode(id).into()),
+                Output::Send(id, frame) => {
+                    revision.split(frame.encode(id), |text| self.unsent.push_back(text.into()));
+                }
                 Output::Authenticate(token) => {
                     let shared = Arc::clone(&self.shared);
                     self.spawn(async move {
                         Input::Authenticated(authenticate(&*shared.authenticator, token).await)
                     });
                 }
-                Output::Call(id, call) => self.start_call(id, call),
-                Output::Open(id, user, frame) => {
-                    if let Err(failure) = self.open(id, &user, frame) {
-                        self.fail_stream(id, failure);
-                    }
+                Output::Call(id, call) => {
+                    self.calls.start(Arc::clone(&self.shared), id, call);
+                    self.polls_again = true;
                 }
-                Output::Recheck(user) => self.recheck(&user),
+                Output::Open(id, user, frame) => {
+                    if let Err(failure) =
+                        self.streams.open(&self.shared, &user, revision, id, frame)
+                    {
+                        self.send_on_stream(id, GatewayFrame::Error(failure));
+                    }
+                    self.polls_again = true;
+                }
+                Output::Recheck(user) => {
+                    for (id, failure) in self.streams.recheck(&self.shared, &user, revision) {
+                        self.send_on_stream(id, GatewayFrame::Error(failure));
+                    }
+                    self.polls_again = true;
+                }
                 Output::End { id, is_by_client } => {
-                    if is_by_client && let Some(worker) = self.worker_of(id) {
+                    if is_by_client && let Some(worker) = self.streams.worker(id) {
                         worker.stop();
                     }
-                    self.streams.retain(|stream| stream.id != id);
+                    self.streams.end(id);
                 }
                 Output::Result(id, result) => {
-                    if let Some(worker) = self.worker_of(id) {
+                    if let Some(worker) = self.streams.worker(id) {
                         worker.finish(result);
                     }
                 }
                 Output::Emit(id, emit) => {
-                    if let Some(worker) = self.worker_of(id) {
+                    if let Some(worker) = self.streams.worker(id) {
                         worker.emit(&emit);
+                    }
+                }
+                // A wrong value is no reason for a departure.
+                Output::Set(id, set) => {
+                    if let Err(failure) = self.streams.set_value(id, &set) {
+                        self.send_on_stream(id, GatewayFrame::Stale(failure));
                     }
                 }
                 Output::Close(failure) => self.end_with(failure),
@@ -326,6 +441,11 @@ impl SocketSession {
     fn end_with(&mut self, failure: ClientFailure) {
         metrics::counter!(CLOSED, "code" => failure.code.to_string()).increment(1);
 
+        // The calls that still wait for their turn have lost their right.
+        if failure.code == ErrorCode::Unauthenticated {
+            self.calls = SocketCalls::default();
+        }
+
         let code = self.close_status.unwrap_or_else(|| close_status(failure.code));
         let mut reason = failure.to_string();
         reason.truncate(reason.floor_char_boundary(CLOSE_REASON_LEN_MAX));
@@ -336,83 +456,12 @@ impl SocketSession {
     }
 
     fn spawn(&mut self, task: impl Future<Output = Input> + Send + 'static) {
-        self.tasks.push(Box::pin(task.map(|input| (input, None))));
+        self.tasks.push(Box::pin(task.map(TaskEnd::Input)));
         self.polls_again = true;
     }
 
-    fn start_call(&mut self, id: u64, call: ClientCall) {
-        let shared = Arc::clone(&self.shared);
-        let turn = self.turn_of(&call.frame);
-        self.tasks.push(Box::pin(async move {
-            match shared.call(call, turn.as_deref()).await {
-                Ok((value, permit)) => (Input::CallEnded(id, Ok(value)), Some(permit)),
-                Err(failure) => (Input::CallEnded(id, Err(failure)), None),
-            }
-        }));
-        self.polls_again = true;
-    }
-
-    /// Returns the lock that orders the calls to an entity; `None` for other calls.
-    fn turn_of(&mut self, call: &CallFrame) -> Option<Arc<Mutex<()>>> {
-        let (kind, _) = call.route.strip_prefix("entities/")?.split_once('/')?;
-        let entity = [kind, call.to.as_deref()?].join("/");
-
-        // A lock without clones has no open call, so the list is bounded by the limit of calls.
-        self.turns.retain(|turn| turn.entity == entity || Arc::strong_count(&turn.lock) > 1);
-        if let Some(known) = self.turns.iter().find(|turn| turn.entity == entity) {
-            return Some(Arc::clone(&known.lock));
-        }
-
-        let lock = Arc::default();
-        self.turns.push(SocketEntityLock { entity, lock: Arc::clone(&lock) });
-        Some(lock)
-    }
-
-    fn worker_of(&self, id: u64) -> Option<&dyn WorkerInputs> {
-        self.streams.iter().find(|stream| stream.id == id)?.worker.as_deref()
-    }
-
-    fn allow(&self, user: &User, frame: &OpenFrame) -> ClientResult<AllowedStream> {
-        self.shared.allow_stream(ClientStreamRequest { user, frame, budget: &self.message_budget })
-    }
-
-    fn open(&mut self, id: u64, user: &User, frame: OpenFrame) -> ClientResult<()> {
-        let _permit = self.shared.usage.streams.take_for(user, 1)?;
-        let AllowedStream { request, frames, worker } = self.allow(user, &frame)?;
-
-        let abort = self.start_stream(id, frames);
-        // A push alone would reserve space for four streams in each socket.
-        self.streams.reserve_exact(1);
-        self.streams.push(SocketStream { id, frame, request, worker, abort, _permit });
-        Ok(())
-    }
-
-    fn start_stream(&mut self, id: u64, frames: BoxStream<'static, GatewayFrame>) -> AbortHandle {
-        let (frames, abort) = abortable(frames.map(move |frame| Input::Stream(id, frame)).boxed());
-        self.stream_frames.push(frames);
-        self.polls_again = true;
-        abort
-    }
-
-    fn fail_stream(&mut self, id: u64, failure: ClientFailure) {
-        self.machine.handle(TokioClock.now(), Input::Stream(id, GatewayFrame::Error(failure)));
-    }
-
-    /// Applies the rules to a new token. A stream goes on, follows another request under its id, or fails.
-    fn recheck(&mut self, user: &User) {
-        let mut streams = std::mem::take(&mut self.streams);
-        for stream in &mut streams {
-            match self.allow(user, &stream.frame) {
-                Ok(allowed) if allowed.request == stream.request => {}
-                Ok(AllowedStream { request, frames, .. }) => {
-                    stream.abort.abort();
-                    stream.abort = self.start_stream(stream.id, frames);
-                    stream.request = request;
-                }
-                Err(failure) => self.fail_stream(stream.id, failure),
-            }
-        }
-        self.streams = streams;
+    fn send_on_stream(&mut self, id: u64, frame: GatewayFrame) {
+        self.machine.handle(TokioClock.now(), Input::Stream(id, frame));
     }
 }
 

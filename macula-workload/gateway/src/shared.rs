@@ -10,20 +10,26 @@ use macula_core::json_scan::decoded_len;
 use macula_core::supervision::Availability;
 use macula_workload::entity::EntityAddress;
 use macula_workload::{ErrorCode, Node};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use crate::auth::Authenticator;
 use crate::calls::{AllowedCall, ClientCall};
 use crate::error::{ClientFailure, ClientResult, isolate, isolate_future};
 use crate::json::JsonText;
 use crate::metrics::{CALL_DURATION, CALLS, UPDATES};
+use crate::origins::ListedOrigins;
 use crate::proto::GatewayPhase;
 use crate::rate::ClientRates;
 use crate::route::{AllowedStream, ClientStreamRequest, RouteContext};
+use crate::sockets::UserSockets;
+use crate::topics::requested_topic;
 use crate::usage::{GatewayUsage, UsageCounter, UsagePermit};
 
 /// Memory of a decoded body for which its call counts once more, in bytes.
 const CALL_UNIT_LEN: usize = 16 << 10;
+
+/// Maximum length of the parameters of a view as JSON, in bytes.
+const PARAMS_LEN_MAX: usize = 4 << 10;
 
 /// Time that each client adds to a move, and the shortest and the longest move. A drain has 10 s by default.
 const MOVE_TIME: Duration = Duration::from_micros(500);
@@ -42,20 +48,28 @@ pub(crate) type StreamRouteFn = Box<
 pub(crate) struct GatewayListing {
     pub(crate) calls: BTreeMap<String, CallRouteFn>,
     pub(crate) streams: BTreeMap<String, StreamRouteFn>,
-    pub(crate) origins: Vec<String>,
+    pub(crate) origins: ListedOrigins,
 }
 
 pub(crate) struct Shared {
     pub(crate) cx: RouteContext,
     pub(crate) authenticator: Box<dyn Authenticator>,
-    pub(crate) origins: Vec<String>,
+    pub(crate) origins: ListedOrigins,
     pub(crate) usage: GatewayUsage,
+    pub(crate) sockets: Arc<UserSockets>,
     /// Rates of the calls over HTTP, by the id of the user.
     pub(crate) user_rates: ClientRates<String>,
     pub(crate) phase: watch::Receiver<GatewayPhase>,
     pub(crate) updates: metrics::Counter,
     calls: BTreeMap<String, MeteredRoute>,
     streams: BTreeMap<String, StreamRouteFn>,
+}
+
+/// Reply of a call, which counts for its user and has its turn until this is dropped.
+pub(crate) struct CallReply {
+    pub(crate) value: JsonText,
+    pub(crate) permit: UsagePermit,
+    pub(crate) turn: Option<OwnedMutexGuard<()>>,
 }
 
 struct MeteredRoute {
@@ -88,6 +102,7 @@ impl Shared {
             authenticator,
             origins,
             usage,
+            sockets: Arc::default(),
             phase,
             updates: metrics::counter!(UPDATES),
             calls: calls.collect(),
@@ -110,8 +125,8 @@ impl Shared {
     pub(crate) async fn call(
         &self,
         call: ClientCall,
-        turn: Option<&Mutex<()>>,
-    ) -> ClientResult<(JsonText, UsagePermit)> {
+        turn: Option<Arc<Mutex<()>>>,
+    ) -> ClientResult<CallReply> {
         let (name, route) = self.calls.get_key_value(&call.frame.route).unzip();
         let is_resend = call.frame.resend;
         isolate_future(self.run_call(route, call, turn)).await.map_err(|failure| {
@@ -129,8 +144,8 @@ impl Shared {
         &self,
         route: Option<&MeteredRoute>,
         call: ClientCall,
-        turn: Option<&Mutex<()>>,
-    ) -> ClientResult<(JsonText, UsagePermit)> {
+        turn: Option<Arc<Mutex<()>>>,
+    ) -> ClientResult<CallReply> {
         let began = TokioClock.now();
         let deadline = call.deadline;
         check_target(&call.frame.route, call.to())?;
@@ -149,12 +164,12 @@ impl Shared {
                 "the entity was busy with earlier calls of this socket",
             )
         };
-        let _turn = match turn {
+        let turn = match turn {
             // A call that yields before it has queued for the lock could be overtaken.
             Some(turn) => {
                 let locked = tokio::time::timeout_at(
                     deadline.into(),
-                    tokio::task::unconstrained(turn.lock()),
+                    tokio::task::unconstrained(turn.lock_owned()),
                 )
                 .await;
                 Some(locked.map_err(busy)?)
@@ -165,7 +180,7 @@ impl Shared {
         let result = allowed.await;
         route.duration.record(TokioClock.now().saturating_duration_since(began));
         route.succeeded.increment(result.is_ok().into());
-        result.map(|value| (value, permit))
+        result.map(|value| CallReply { value, permit, turn })
     }
 
     /// Applies the rule of a stream.
@@ -174,6 +189,16 @@ impl Shared {
         request: ClientStreamRequest<'_>,
     ) -> ClientResult<AllowedStream> {
         check_target(&request.frame.route, request.to())?;
+        if request.frame.route.starts_with("topics/") {
+            requested_topic(request)?;
+        }
+
+        // A socket keeps the parameters of its streams for the next token.
+        if request.frame.params.as_ref().is_some_and(|params| params.get().len() > PARAMS_LEN_MAX) {
+            let reason = format!("the parameters of a view have at most {PARAMS_LEN_MAX} bytes");
+            return Err(ClientFailure::invalid(reason));
+        }
+
         let allow = self.streams.get(&request.frame.route).ok_or_else(ClientFailure::forbidden)?;
         isolate(|| allow(&self.cx, request))
     }
@@ -185,7 +210,7 @@ fn check_target(route: &str, to: &str) -> ClientResult<()> {
         Some("procedures" | "queues" | "cancellations") if !to.is_empty() => {
             Err(ClientFailure::invalid("this route takes no `to`"))
         }
-        Some("entities" | "views") => EntityAddress::new("any", to)
+        Some("entities" | "views" | "presence") => EntityAddress::new("any", to)
             .map(drop)
             .map_err(|error| ClientFailure::invalid(error.to_string())),
         _ => Ok(()),

@@ -17,9 +17,14 @@ mod limits;
 mod log;
 mod machine;
 mod memory;
+mod origins;
 mod patch;
+mod presence;
 mod program;
+#[cfg(feature = "jwt")]
+mod providers;
 mod queues;
+mod sockets;
 mod tls;
 mod topics;
 mod views;

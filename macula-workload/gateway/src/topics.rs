@@ -8,7 +8,7 @@ use axum::body::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use macula_workload::Result;
 use macula_workload::pubsub::Message;
-use macula_workload::topic::{Pattern, Topic};
+use macula_workload::topic::{Pattern, TOPIC_LEN_MAX, Topic};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,12 +17,15 @@ use tokio::sync::Semaphore;
 use crate::error::{ClientFailure, ClientResult, isolate};
 use crate::json::{self, JsonText};
 use crate::metrics::GAPS;
-use crate::route::{AllowedStream, RouteContext};
+use crate::route::{AllowedStream, ClientStreamRequest, RouteContext, StreamHandle};
 use crate::unsent::{UnsentFrame, UnsentFrames};
 use crate::wire::GatewayFrame;
 
 /// Length that an unsent message counts at least, in bytes.
 const MESSAGE_LEN_MIN: usize = 128;
+
+/// Part of a client's topic that stands for the segment of its user's id.
+const USER_PLACEHOLDER: &str = "{user}";
 
 /// Subscribers of one listed pattern.
 #[derive(Debug)]
@@ -49,6 +52,25 @@ struct TopicMembership {
     route: Arc<TopicRoute>,
     topic: Topic,
     number: u64,
+}
+
+/// Returns the topic of a request. The error does not depend on the listed routes, so it tells a client nothing about them.
+pub(crate) fn requested_topic(request: ClientStreamRequest<'_>) -> ClientResult<Topic> {
+    // A text that is too long anyway must not grow first.
+    let text = match request.to() {
+        to if to.len() > TOPIC_LEN_MAX => to.to_owned(),
+        to => to.replace(USER_PLACEHOLDER, &Topic::segment(request.user.id())),
+    };
+
+    let pattern = request.frame.route.strip_prefix("topics/").unwrap_or_default();
+    let reason = match Topic::new(&text) {
+        Ok(topic) if Pattern::new(pattern).is_ok_and(|it| it.matches(&topic)) => return Ok(topic),
+        Ok(_) => format!("the topic {text:?} does not match the pattern {pattern:.255}"),
+        Err(error) => error.to_string(),
+    };
+    Err(ClientFailure::invalid(format!(
+        "{reason}; for the id of the user, write {USER_PLACEHOLDER}"
+    )))
 }
 
 impl TopicRoute {
@@ -99,7 +121,7 @@ impl TopicRoute {
         AllowedStream {
             request: Bytes::new(),
             frames: joined.flatten_stream().boxed(),
-            worker: None,
+            handle: StreamHandle::None,
         }
     }
 

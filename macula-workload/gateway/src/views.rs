@@ -2,6 +2,8 @@
 //!
 //! A client takes the latest version when its socket has space. So a slow client skips versions, and queues none.
 
+mod versions;
+
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,28 +12,34 @@ use axum::body::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use macula_workload::Error;
-use macula_workload::entity::{Entity, EntityAddress, EntityRef, Request};
+use macula_workload::entity::{Entity, EntityAddress, EntityFollower, EntityRef, Request};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
+use self::versions::ViewVersion;
 use crate::error::{ClientFailure, ClientResult};
 use crate::json::{self, JsonText};
-use crate::patch::{self, ViewChange};
-use crate::route::{AllowedStream, RouteContext};
-use crate::wire::GatewayFrame;
+use crate::route::{AllowedStream, RouteContext, StreamHandle};
+use crate::wire::{GatewayFrame, ProtocolRevision};
 
 /// Time for which a view waits for an owner, before its clients are told.
 const OUTAGE_MAX: Duration = Duration::from_secs(10);
 
+/// Delay after an error that repeats. The follower of a stopped node returns its error at once, again and again.
+const REPEATED_ERROR_DELAY: Duration = Duration::from_millis(100);
+
 /// Function that starts a follower, whose first value is read after this call.
-type ViewSource = Box<dyn FnMut() -> BoxStream<'static, ClientResult<JsonText>> + Send>;
+pub(crate) type ViewSource = Box<dyn FnMut() -> BoxStream<'static, ClientResult<JsonText>> + Send>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct GatewayViewKey {
-    entity: EntityAddress,
+pub(crate) struct GatewayViewKey {
+    pub(crate) entity: EntityAddress,
     /// Encoded request.
-    request: Bytes,
+    pub(crate) request: Bytes,
+    /// Revisions have different patches. Their views still share the reads of the node.
+    pub(crate) revision: ProtocolRevision,
 }
 
 /// Open views of one route.
@@ -42,26 +50,32 @@ pub(crate) struct ViewTable(Arc<Mutex<HashMap<GatewayViewKey, Weak<GatewayView>>
 struct GatewayView {
     table: ViewTable,
     key: GatewayViewKey,
-    joins: watch::Sender<ViewJoins>,
+    reads: watch::Sender<FreshReads>,
     versions: watch::Receiver<ViewVersion>,
     task: AbortHandle,
 }
 
-/// Numbers of the clients that have joined, and of those that had done so before the last fresh read.
-///
-/// A new client may have seen a later version at another gateway. So it waits for such a read, and its view never goes back.
+/// Numbers of the requests for a fresh read, and of those that were made before the last such read began.
 #[derive(Debug, Default)]
-struct ViewJoins {
-    joined: u64,
+struct FreshReads {
+    requested: u64,
     served: u64,
 }
 
-#[derive(Debug)]
-struct ViewVersion {
-    number: u64,
-    value: ClientResult<JsonText>,
-    /// Change since the version before, if that is shorter than the value.
-    patch: Option<JsonText>,
+/// Progress of one client in a view.
+#[derive(Debug, Default)]
+pub(crate) struct ViewCursor {
+    state: Mutex<CursorState>,
+    advanced: Notify,
+}
+
+#[derive(Debug, Default)]
+struct CursorState {
+    /// Empty until the stream is polled.
+    view: Weak<GatewayView>,
+    /// Number of the last version that the socket has got.
+    sent: Option<u64>,
+    has_ended: bool,
 }
 
 impl ViewTable {
@@ -70,6 +84,7 @@ impl ViewTable {
         cx: &RouteContext,
         to: EntityAddress,
         request: R,
+        revision: ProtocolRevision,
     ) -> ClientResult<AllowedStream> {
         let encoded = macula_core::wire::encode(&request)
             .map_err(|error| ClientFailure::internal(Error::other(error)))?;
@@ -77,49 +92,45 @@ impl ViewTable {
         let entity = cx.node.entity::<E>(to.id());
         let len_max = cx.limits.value_len_max;
         let source = move || {
-            let replies = EntityRef::follow(&entity, &request).timeout(OUTAGE_MAX).into_stream();
-            replies
-                .map(move |reply| json::encode(&reply.map_err(ClientFailure::internal)?, len_max))
-                .boxed()
+            let replies = replies_of(EntityRef::follow(&entity, &request));
+            replies.map(move |reply| json::encode(&reply?, len_max)).boxed()
         };
 
-        let key = GatewayViewKey { entity: to, request: encoded };
+        let key = GatewayViewKey { entity: to, request: encoded, revision };
         Ok(self.clone().stream(key, Box::new(source), cx.limits.view_interval))
     }
 
-    fn stream(self, key: GatewayViewKey, source: ViewSource, interval: Duration) -> AllowedStream {
+    /// Returns the stream of one client. The source is used only if no other client has this key.
+    pub(crate) fn stream(
+        self,
+        key: GatewayViewKey,
+        source: ViewSource,
+        interval: Duration,
+    ) -> AllowedStream {
         let request = key.request.clone();
+        let cursor = Arc::<ViewCursor>::default();
+        let handle = StreamHandle::View(Arc::clone(&cursor));
+
         let joined = async move {
             let view = self.get_or_start(key, source, interval);
-            let mut joins = view.joins.subscribe();
+            cursor.state.lock().view = Arc::downgrade(&view);
+
+            // A new client may have seen a later version at another gateway. After a fresh read, its view cannot go back.
+            view.read_afresh().await;
             let mut versions = view.versions.clone();
-
-            // The client waits for a read that begins after it has joined. Only the first one that waits has to wake the task.
-            let mut ticket = 0;
-            view.joins.send_if_modified(|joins| {
-                joins.joined += 1;
-                ticket = joins.joined;
-                ticket == joins.served + 1
-            });
-            tokio::select! {
-                biased;
-                _ = joins.wait_for(|joins| joins.served >= ticket) => {}
-                // The task has panicked.
-                _ = versions.wait_for(|_| false) => {}
-            }
-
-            // The client begins with the current version. Its stream holds the view, and so keeps the task running.
             versions.mark_changed();
-            stream::unfold((view, versions, None), |(view, mut versions, mut sent)| async move {
+
+            // The stream holds the view, and so keeps the task running.
+            stream::unfold((view, versions, cursor), |(view, mut versions, cursor)| async move {
                 // Unlike `changed`, `has_changed` also fails if the task has ended with a version that is not yet seen.
                 let frame = match versions.changed().await.and_then(|()| versions.has_changed()) {
-                    Ok(_) => versions.borrow_and_update().frame_after(&mut sent),
+                    Ok(_) => cursor.advance(&versions.borrow_and_update(), view.key.revision),
                     Err(_) => GatewayFrame::Error(ClientFailure::panicked()),
                 };
-                Some((frame, (view, versions, sent)))
+                Some((frame, (view, versions, cursor)))
             })
         };
-        AllowedStream { request, frames: joined.boxed().flatten_stream().boxed(), worker: None }
+        AllowedStream { request, frames: joined.boxed().flatten_stream().boxed(), handle }
     }
 
     fn get_or_start(
@@ -133,16 +144,39 @@ impl ViewTable {
             return view;
         }
 
-        // Clients wait for the first read, which replaces this version.
-        let unread = ViewVersion { number: 0, value: Err(ClientFailure::forbidden()), patch: None };
-        let joins = watch::Sender::default();
-        let (sender, versions) = watch::channel(unread);
-        let task = tokio::spawn(follow(source, interval, joins.clone(), sender)).abort_handle();
+        let reads = watch::Sender::default();
+        let (sender, versions) = watch::channel(ViewVersion::unread());
+        let task = tokio::spawn(follow(source, interval, key.revision, reads.clone(), sender));
 
+        let task = task.abort_handle();
         let view =
-            Arc::new(GatewayView { table: self.clone(), key: key.clone(), joins, versions, task });
+            Arc::new(GatewayView { table: self.clone(), key: key.clone(), reads, versions, task });
         views.insert(key, Arc::downgrade(&view));
         view
+    }
+}
+
+impl GatewayView {
+    /// Waits for a read that begins after this call, and returns the number of a version that is at least as new.
+    async fn read_afresh(&self) -> u64 {
+        let mut reads = self.reads.subscribe();
+        let mut versions = self.versions.clone();
+
+        // Only the first request that waits has to wake the task.
+        let mut ticket = 0;
+        self.reads.send_if_modified(|reads| {
+            reads.requested += 1;
+            ticket = reads.requested;
+            ticket == reads.served + 1
+        });
+        tokio::select! {
+            biased;
+            _ = reads.wait_for(|reads| reads.served >= ticket) => {}
+            // The task has panicked.
+            _ = versions.wait_for(|_| false) => {}
+        }
+
+        self.versions.borrow().number()
     }
 }
 
@@ -158,68 +192,101 @@ impl Drop for GatewayView {
     }
 }
 
-/// Publishes the versions of a view, until the task is aborted.
-async fn follow(
-    mut source: ViewSource,
-    interval: Duration,
-    joins: watch::Sender<ViewJoins>,
-    versions: watch::Sender<ViewVersion>,
-) {
-    let mut values = stream::pending().boxed();
-    let mut waiting = joins.subscribe();
-    loop {
-        // The number is copied at once, because the result of the wait holds the lock of the channel.
-        let joined = waiting
-            .wait_for(|joins| joins.joined > joins.served)
-            .map(|result| result.map(|joins| joins.joined));
+impl ViewCursor {
+    /// Waits until the socket has got a version with all that is committed now, or until the stream has ended.
+    pub(crate) async fn catch_up(&self) {
+        let caught_up = async {
+            let view = self.state.lock().view.upgrade();
+            let wanted = match view {
+                Some(view) => view.read_afresh().await,
+                // The first read of the stream is still to come.
+                None => 0,
+            };
+            self.until(|state| state.sent.is_some_and(|sent| sent >= wanted)).await;
+        };
+
         tokio::select! {
             biased;
-            Ok(joined) = joined => {
-                // A new follower begins with a fresh read, which serves all clients that have joined so far.
-                values = source();
-                if let Some(value) = values.next().await {
-                    publish(&versions, value);
-                }
-                joins.send_modify(|joins| joins.served = joined);
-            }
-            Some(value) = values.next() => publish(&versions, value),
+            () = self.until(|state| state.has_ended) => {}
+            () = caught_up => {}
         }
+    }
 
-        if !interval.is_zero() {
-            tokio::time::sleep(interval).await;
+    pub(crate) fn end(&self) {
+        self.state.lock().has_ended = true;
+        self.advanced.notify_waiters();
+    }
+
+    /// Returns the frame that brings the client to a version.
+    fn advance(&self, version: &ViewVersion, revision: ProtocolRevision) -> GatewayFrame {
+        let sent = self.state.lock().sent.replace(version.number());
+        self.advanced.notify_waiters();
+        version.frame_after(sent, revision)
+    }
+
+    async fn until(&self, holds: impl Fn(&CursorState) -> bool) {
+        loop {
+            let advanced = self.advanced.notified();
+            if holds(&self.state.lock()) {
+                return;
+            }
+            advanced.await;
         }
     }
 }
 
-fn publish(versions: &watch::Sender<ViewVersion>, value: ClientResult<JsonText>) {
-    // A handler refuses a user by returning `None`, which is `null` in JSON.
-    let is_refused = value.as_ref().is_ok_and(|json| json.get() == "null");
-    let value = if is_refused { Err(ClientFailure::forbidden()) } else { value };
+/// Returns the replies of a follower. The stream goes on after an error, and has only the first of several with one code.
+pub(crate) fn replies_of<T: DeserializeOwned + Send + 'static>(
+    follower: EntityFollower<T>,
+) -> BoxStream<'static, ClientResult<T>> {
+    let start = (follower.timeout(OUTAGE_MAX), None);
+    let replies = stream::unfold(start, |(mut follower, last_code)| async move {
+        loop {
+            let error = match follower.next().await {
+                Ok(reply) => return Some((Ok(reply), (follower, None))),
+                Err(error) => error,
+            };
 
-    let last = versions.borrow();
-    let number = last.number + 1;
-    let change = match (&last.value, &value) {
-        (Ok(old), Ok(new)) => patch::diff(old, new),
-        _ => ViewChange::Whole,
-    };
-    drop(last);
-
-    let patch = match change {
-        ViewChange::None => return,
-        ViewChange::Patch(operations) => Some(operations.into()),
-        ViewChange::Whole => None,
-    };
-    versions.send_replace(ViewVersion { number, value, patch });
+            let code = Some(error.code());
+            if code != last_code {
+                return Some((Err(ClientFailure::internal(error)), (follower, code)));
+            }
+            tokio::time::sleep(REPEATED_ERROR_DELAY).await;
+        }
+    });
+    replies.boxed()
 }
 
-impl ViewVersion {
-    /// Returns the frame for a client that has the version `sent`, and advances that.
-    fn frame_after(&self, sent: &mut Option<u64>) -> GatewayFrame {
-        let is_next = sent.replace(self.number).is_some_and(|last| last + 1 == self.number);
-        match (&self.value, &self.patch) {
-            (Ok(_), Some(ops)) if is_next => GatewayFrame::Patch { ops: Arc::clone(ops) },
-            (Ok(value), _) => GatewayFrame::Value { value: Arc::clone(value) },
-            (Err(failure), _) => GatewayFrame::Error(failure.clone()),
+/// Publishes the versions of a view, until the task is aborted.
+async fn follow(
+    mut source: ViewSource,
+    interval: Duration,
+    revision: ProtocolRevision,
+    reads: watch::Sender<FreshReads>,
+    versions: watch::Sender<ViewVersion>,
+) {
+    let mut values = stream::pending().boxed();
+    let mut waiting = reads.subscribe();
+    loop {
+        // The number is copied at once, because the result of the wait holds the lock of the channel.
+        let requested = waiting
+            .wait_for(|reads| reads.requested > reads.served)
+            .map(|result| result.map(|reads| reads.requested));
+        tokio::select! {
+            biased;
+            Ok(requested) = requested => {
+                // A new follower begins with a fresh read, which serves all requests so far.
+                values = source();
+                if let Some(value) = values.next().await {
+                    versions::publish(&versions, value, revision);
+                }
+                reads.send_modify(|reads| reads.served = requested);
+            }
+            Some(value) = values.next() => versions::publish(&versions, value, revision),
+        }
+
+        if !interval.is_zero() {
+            tokio::time::sleep(interval).await;
         }
     }
 }

@@ -10,13 +10,27 @@ use crate::json::{INTEGER_MAX, JsonText};
 /// Name of the WebSocket subprotocol.
 pub(crate) const PROTOCOL: &str = "macula.v1";
 
+/// Length of the parts of a long frame, in bytes. A browser shows a page only whole messages, so each part is a sign of life.
+const PART_LEN: usize = 8 << 10;
+
+/// Revision of the protocol. A client that names none has the first one, and gets no frame of a later one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum ProtocolRevision {
+    /// Release 0.3.0.
+    #[default]
+    First = 1,
+    /// Adds parts, `stale`, and the operations `move`, `append` and `splice`.
+    Second = 2,
+}
+
 #[derive(Debug)]
 pub(crate) enum ClientFrame {
     Hello {
         token: String,
-        session: String,
+        greeting: ClientGreeting,
     },
-    Token(String),
+    /// A token with an id gets a response. One without answers `renew`.
+    Token(Option<u64>, String),
     Call(u64, Box<CallFrame>),
     Open(u64, OpenFrame),
     /// Request that fails by itself, and leaves the socket open.
@@ -24,8 +38,18 @@ pub(crate) enum ClientFrame {
     End(u64),
     Result(u64, ResultFrame),
     Emit(u64, EmitFrame),
+    Set(u64, SetFrame),
     Ping,
     Pong,
+}
+
+/// Content of `hello` beside the token.
+#[derive(Debug)]
+pub(crate) struct ClientGreeting {
+    pub(crate) session: String,
+    pub(crate) revision: ProtocolRevision,
+    /// Number of the socket in its session.
+    pub(crate) socket: Option<u64>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -39,14 +63,23 @@ pub(crate) struct CallFrame {
     pub(crate) resend: bool,
     pub(crate) once: Option<String>,
     pub(crate) timeout_ms: Option<u64>,
+    #[serde(default)]
+    pub(crate) await_views: bool,
 }
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct OpenFrame {
     pub(crate) route: String,
     pub(crate) to: Option<String>,
+    pub(crate) params: Option<Box<RawValue>>,
     pub(crate) slots: Option<usize>,
     pub(crate) timeout_ms: Option<u64>,
+    pub(crate) silence_ms: Option<u64>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct SetFrame {
+    pub(crate) value: Option<Box<RawValue>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -72,34 +105,92 @@ struct ClientFrameHead {
     r#type: String,
     id: Option<u64>,
     token: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct HelloFrame {
     session: Option<String>,
+    revision: Option<u64>,
+    socket: Option<u64>,
 }
 
 /// Frame of the gateway without its id.
 #[derive(Debug, Clone, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(crate) enum GatewayFrame {
-    Ready { user: String, calls_max: usize, frame_len_max: usize, takes_output: bool },
-    Reply { value: JsonText },
+    Ready {
+        user: String,
+        calls_max: usize,
+        frame_len_max: usize,
+        revision: u8,
+    },
+    Reply {
+        value: JsonText,
+        /// True if the views of the socket have shown the effect of the call.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        shown: bool,
+    },
     Error(ClientFailure),
-    Value { value: JsonText },
-    Patch { ops: JsonText },
+    /// Error after which the stream goes on.
+    Stale(ClientFailure),
+    Value {
+        value: JsonText,
+    },
+    Patch {
+        ops: JsonText,
+    },
     Opened,
-    Message { value: JsonText },
+    Message {
+        value: JsonText,
+    },
     Gap,
     Restart,
-    Job { claim: u64, job: String, attempt: u32, value: JsonText },
-    Abort { claim: u64 },
+    Job {
+        claim: u64,
+        job: String,
+        attempt: u32,
+        value: JsonText,
+    },
+    Abort {
+        claim: u64,
+    },
     Renew,
-    Move { within_ms: u64 },
+    Move {
+        within_ms: u64,
+    },
     Ping,
     Pong,
+}
+
+impl ProtocolRevision {
+    pub(crate) const LATEST: Self = Self::Second;
+
+    /// Returns the latest revision that a client knows too.
+    const fn shared_with(revision: u64) -> Self {
+        if revision < 2 { Self::First } else { Self::LATEST }
+    }
+
+    /// Passes on the messages of an encoded frame. A part begins with `+`, and the last one with `=`.
+    pub(crate) fn split(self, frame: String, mut send: impl FnMut(String)) {
+        if self == Self::First || frame.len() <= PART_LEN {
+            return send(frame);
+        }
+
+        let mut rest = frame.as_str();
+        while !rest.is_empty() {
+            let (part, later) = rest.split_at(rest.floor_char_boundary(PART_LEN));
+            let mark = if later.is_empty() { "=" } else { "+" };
+            send([mark, part].concat());
+            rest = later;
+        }
+    }
 }
 
 impl ClientFrame {
     /// Reads a frame. An error ends the socket.
     pub(crate) fn parse(text: &str) -> ClientResult<Self> {
-        let ClientFrameHead { r#type, id, token, session } = fields(text)?;
+        let ClientFrameHead { r#type, id, token } = fields(text)?;
+        let has_id = id.is_some();
         let missing = |field| ClientFailure::invalid(format!("the frame {type:?} needs {field}"));
         let id = || {
             id.filter(|id| (1..=INTEGER_MAX).contains(id))
@@ -110,17 +201,24 @@ impl ClientFrame {
         // An early return ends the socket. An error that reaches `request` fails only its own id, if the frame has a valid one.
         let request = match r#type.as_str() {
             "hello" => {
+                let HelloFrame { session, revision, socket } = fields(text)?;
                 let session = session.filter(|session| (16..=64).contains(&session.len()));
                 let session =
                     session.ok_or_else(|| missing("a `session` of 16 to 64 random characters"))?;
-                Ok(Self::Hello { token: token()?, session })
+                let revision = ProtocolRevision::shared_with(revision.unwrap_or(1));
+                Ok(Self::Hello {
+                    token: token()?,
+                    greeting: ClientGreeting { session, revision, socket },
+                })
             }
-            "token" => Ok(Self::Token(token()?)),
+            "token" if has_id => Ok(Self::Token(Some(id()?), token()?)),
+            "token" => Ok(Self::Token(None, token()?)),
             "call" => fields(text).and_then(|call| Ok(Self::Call(id()?, call))),
             "open" => fields(text).and_then(|open| Ok(Self::Open(id()?, open))),
             "end" => Ok(Self::End(id()?)),
             "result" => Ok(Self::Result(id()?, fields(text)?)),
             "emit" => Ok(Self::Emit(id()?, fields(text)?)),
+            "set" => Ok(Self::Set(id()?, fields(text)?)),
             "ping" => Ok(Self::Ping),
             "pong" => Ok(Self::Pong),
             other => Err(ClientFailure::new(
@@ -142,6 +240,10 @@ fn fields<'a, T: Deserialize<'a>>(text: &'a str) -> ClientResult<T> {
 }
 
 impl GatewayFrame {
+    pub(crate) const fn reply(value: JsonText) -> Self {
+        Self::Reply { value, shown: false }
+    }
+
     /// Returns true for a version of a view, a message or a job.
     pub(crate) const fn has_value(&self) -> bool {
         matches!(

@@ -18,7 +18,9 @@ use tokio::sync::oneshot;
 
 use crate::error::{ClientFailure, ClientResult, isolate};
 use crate::json::{self, JsonText};
-use crate::route::{AllowedStream, ClientStreamRequest, EmitItemsFn, RouteContext, WorkerInputs};
+use crate::route::{
+    AllowedStream, ClientStreamRequest, EmitItemsFn, RouteContext, StreamHandle, WorkerInputs,
+};
 use crate::unsent::{UnsentFrame, UnsentFrames};
 use crate::wire::{EmitFrame, GatewayFrame, ResultFrame};
 
@@ -122,7 +124,7 @@ impl ClientWorker {
         AllowedStream {
             request: Bytes::new(),
             frames: frames.flatten_stream().boxed(),
-            worker: Some(self),
+            handle: StreamHandle::Worker(self),
         }
     }
 

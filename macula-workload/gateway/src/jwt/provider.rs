@@ -4,7 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use data_encoding::BASE64URL_NOPAD;
+use jsonwebtoken::jwk::{Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::{Error, Result};
@@ -14,6 +15,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::claims::ANY_TENANT;
 use crate::error::misconfigured;
 
 /// Time after which the keys are fetched again, so that a withdrawn key ends.
@@ -30,17 +32,24 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a token with a known key waits for newer keys.
 const REFRESH_WAIT: Duration = Duration::from_secs(1);
 
+/// Time by which the clock of a provider may be behind ours.
+const CLOCK_MARGIN: Duration = Duration::from_secs(5);
+
 /// Maximum length of a document of the provider, in bytes.
 const DOCUMENT_LEN_MAX: usize = 1 << 20;
 
 pub(super) struct TokenKey {
     pub(super) id: Option<String>,
+    /// Issuer for which alone the key may sign. Entra names it, because its tenants can have keys of their own.
+    pub(super) issuer: Option<String>,
     pub(super) key: DecodingKey,
     pub(super) algorithms: Vec<Algorithm>,
 }
 
 pub(super) struct IdentityProvider {
     issuer: String,
+    /// `None` if the discovery document names it.
+    keys_url: Option<String>,
     client: reqwest::Client,
     /// Lock that the task of a fetch holds.
     fetch: Arc<tokio::sync::Mutex<()>>,
@@ -52,6 +61,8 @@ struct State {
     keys: Vec<Arc<TokenKey>>,
     fresh_until: Option<Instant>,
     next_fetch: Option<Instant>,
+    /// Time since the epoch at which the last fetch has ended.
+    fetched_at: Duration,
     /// Reason why the last fetch has failed.
     failure: Option<String>,
 }
@@ -68,11 +79,14 @@ struct KeyDocument {
 }
 
 impl IdentityProvider {
-    pub(super) fn new(issuer: &str) -> Result<Self> {
-        // A redirect must not leave TLS either.
-        let client = match secure_url(issuer)?.scheme() {
+    pub(super) fn new(issuer: &str, keys_url: Option<&str>) -> Result<Self> {
+        // A redirect must not leave TLS either. A provider on loopback needs no certificates, which a container may lack.
+        let client = match secure_url(keys_url.unwrap_or(issuer))?.scheme() {
             "https" => reqwest::Client::builder().https_only(true),
-            _ => reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()),
+            _ => reqwest::Client::builder()
+                .no_proxy()
+                .redirect(reqwest::redirect::Policy::none())
+                .tls_certs_only([]),
         };
         let client = client
             .timeout(REQUEST_TIMEOUT)
@@ -82,6 +96,7 @@ impl IdentityProvider {
 
         Ok(Self {
             issuer: issuer.to_owned(),
+            keys_url: keys_url.map(str::to_owned),
             client,
             fetch: Arc::default(),
             state: Mutex::default(),
@@ -89,7 +104,12 @@ impl IdentityProvider {
     }
 
     /// Returns the keys with an id, or all for a token without one. The error says that there may be such a key.
-    pub(super) async fn keys(self: &Arc<Self>, id: Option<&str>) -> Result<Vec<Arc<TokenKey>>> {
+    pub(super) async fn keys(
+        self: &Arc<Self>,
+        id: Option<&str>,
+        issued_at: impl FnOnce() -> Option<Duration>,
+    ) -> Result<Vec<Arc<TokenKey>>> {
+        let asked_at = TokioClock.since_epoch();
         let matching = || {
             let state = self.state.lock();
             Vec::from_iter(
@@ -104,11 +124,22 @@ impl IdentityProvider {
         }
 
         let keys = matching();
-        let failure = self.state.lock().failure.clone();
-        match failure {
-            Some(reason) if keys.is_empty() => Err(Error::other(reason)),
-            _ => Ok(keys),
+        if !keys.is_empty() {
+            return Ok(keys);
         }
+        if let Some(reason) = self.state.lock().failure.clone() {
+            return Err(Error::other(reason));
+        }
+
+        // A provider may use a new key at once. Only a fetch after the issue of a token can tell that its key is none.
+        let fetched_at = self.state.lock().fetched_at;
+        let may_be_newer = |time: Duration| time.saturating_add(CLOCK_MARGIN) > fetched_at;
+        if fetched_at < asked_at && issued_at().is_some_and(may_be_newer) {
+            return Err(Error::other(
+                "the key of the token is unknown, and the next fetch of the keys comes within 30 s",
+            ));
+        }
+        Ok(keys)
     }
 
     /// Waits for a running fetch, and makes one if its time has come. A caller that gives up does not cancel it.
@@ -144,19 +175,29 @@ impl IdentityProvider {
             let interval =
                 if state.keys.is_empty() { FIRST_FETCH_INTERVAL } else { FETCH_INTERVAL };
             state.next_fetch = Some(now + interval);
+            state.fetched_at = TokioClock.since_epoch();
             drop(turn);
         };
         drop(tokio::spawn(fetch).await);
     }
 
-    async fn fetch_keys(&self) -> Result<Vec<Arc<TokenKey>>> {
-        let url = format!("{}/.well-known/openid-configuration", self.issuer.trim_end_matches('/'));
+    async fn discover_keys_url(&self) -> Result<String> {
+        let base = self.issuer.trim_end_matches('/').replace(ANY_TENANT, "common");
+        let url = format!("{base}/.well-known/openid-configuration");
         let DiscoveryDocument { issuer, jwks_uri } = self.get(&url).await?;
         if issuer != self.issuer {
             return Err(misconfigured(format!(
-                "the provider calls itself {issuer:?}: give `Jwt::issuer` exactly that"
+                "the provider calls itself {issuer:?}: give `Jwt::issuer` exactly that, or use `Jwt::keys_url`"
             )));
         }
+        Ok(jwks_uri)
+    }
+
+    async fn fetch_keys(&self) -> Result<Vec<Arc<TokenKey>>> {
+        let jwks_uri = match &self.keys_url {
+            Some(url) => url.clone(),
+            None => self.discover_keys_url().await?,
+        };
 
         let KeyDocument { keys } = self.get(&jwks_uri).await?;
         let keys: Vec<_> = keys.into_iter().filter_map(signing_key).map(Arc::new).collect();
@@ -186,7 +227,14 @@ impl IdentityProvider {
 }
 
 /// Reads a key; `None` if it is for encryption, of an unknown type, or a published secret.
-fn signing_key(document: Value) -> Option<TokenKey> {
+fn signing_key(mut document: Value) -> Option<TokenKey> {
+    // Some providers pad the modulus, or begin it with the zero of a signed number. The library accepts neither.
+    if let Some(Value::String(modulus)) = document.get_mut("n") {
+        let bytes = BASE64URL_NOPAD.decode(modulus.trim_end_matches('=').as_bytes()).ok()?;
+        *modulus = BASE64URL_NOPAD.encode(bytes.strip_prefix(&[0]).unwrap_or(&bytes));
+    }
+
+    let issuer = document.get("issuer").and_then(Value::as_str).map(str::to_owned);
     let jwk: Jwk = serde_json::from_value(document).ok()?;
     let key =
         DecodingKey::from_jwk(&jwk).ok().filter(|key| key.family() != AlgorithmFamily::Hmac)?;
@@ -195,7 +243,10 @@ fn signing_key(document: Value) -> Option<TokenKey> {
         None => key.family().algorithms().to_vec(),
     };
     let signs = jwk.common.public_key_use.is_none_or(|usage| usage == PublicKeyUse::Signature);
-    signs.then_some(TokenKey { id: jwk.common.key_id, key, algorithms })
+    let is_of_signatures =
+        |it: &KeyOperations| matches!(it, KeyOperations::Sign | KeyOperations::Verify);
+    let verifies = jwk.common.key_operations.is_none_or(|all| all.iter().any(is_of_signatures));
+    (signs && verifies).then_some(TokenKey { id: jwk.common.key_id, issuer, key, algorithms })
 }
 
 fn secure_url(text: &str) -> Result<Url> {

@@ -1,10 +1,10 @@
-//! Tokens, rules and origins, and the errors that clients see.
+//! Tokens and rules, and the errors that clients see.
 
 use serde_json::{Value, json};
 
-use super::client::TestClient;
-use super::program::{ADD, ITEMS, List, ListAdd, NEWS, TestSite, WAIT, WORK, simulate};
-use super::{assert_error, assert_has, until};
+use super::program::{ADD, ITEMS, List, ListAdd, NEWS, TestSite, WAIT, WORK, hook, simulate};
+use super::{assert_has, until};
+use crate::{Authenticator as _, Guests};
 
 /// Type, route and target of a request for each kind of route.
 const REQUESTS: [(&str, &str, &str); 6] = [
@@ -28,8 +28,7 @@ async fn unlisted_and_refused_routes_get_the_same_answer() {
         ("open", ADD, "a"),
         ("open", ITEMS, "closed"),
         ("open", NEWS, "news.closed"),
-        ("open", NEWS, "news.*"),
-        ("open", NEWS, "other.a"),
+        ("open", "topics/other.*", "other.a"),
         ("open", WORK, "closed"),
     ];
     for (token, requests) in [("ada none", REQUESTS.as_slice()), ("bob", &others)] {
@@ -123,26 +122,17 @@ fn streams_end_with_their_token_or_their_right() {
 }
 
 #[tokio::test]
-async fn origin_is_compared_exactly_and_null_is_refused() {
-    let site = TestSite::start().await;
-    let connect = async |origin| {
-        TestClient::upgrade(site.stream().await, "/socket", Some(origin))
-            .await
-            .unwrap()
-            .hello("ada")
-            .await
-    };
-    for origin in ["https://play.example.com", "http://localhost"] {
-        assert_has!(connect(origin).await, {"type": "ready"});
-    }
-    for origin in [
-        "null",
-        "",
-        "localhost",
-        "http://localhost:1",
-        "http://play.example.com",
-        "https://play.example.com.example.org",
-    ] {
-        assert_error(&connect(origin).await, "forbidden", origin);
-    }
+async fn guest_is_known_by_a_hash_of_a_long_secret() {
+    let guests = Guests::new().or(hook);
+    let user_of = async |token: String| guests.authenticate(token).await.unwrap();
+    let token = |digit: &str, len| format!("guest.{}", digit.repeat(len));
+
+    let guest = user_of(token("a", 32)).await.unwrap();
+    assert!(guest.has("guest", "true") && !guest.id().contains("aaaaaaaa"), "{guest:?}");
+    assert_eq!(user_of(token("a", 32)).await.unwrap().id(), guest.id());
+    assert_ne!(user_of(token("b", 32)).await.unwrap().id(), guest.id());
+    assert!(user_of(token("a", 31)).await.is_none());
+
+    assert!(!user_of("ada".into()).await.unwrap().has("guest", "true"));
+    assert!(Guests::new().authenticate("ada".into()).await.unwrap().is_none());
 }

@@ -16,9 +16,14 @@ async fn private_request_and_other_mistakes_fail_the_start() {
         "a.example",
         "https://a.example/",
         "https://*.example",
+        "https://*",
+        "https://a.*.example.com",
+        "https://*.*.example.com",
+        "*://a.example.com",
         "https://A.example",
         "https://a.example:443",
     ];
+    let with_presence = || gateway().presence::<List, ()>(|_, _| true);
     let mistakes = [
         (gateway().call::<List, ListClear>(|_, _| true), "is private"),
         (gateway().view(|_, _| Some(ListClear)), "is private"),
@@ -26,6 +31,11 @@ async fn private_request_and_other_mistakes_fail_the_start() {
         (gateway().procedure::<(), ()>("whoami", |_| true), "listed twice"),
         (gateway().procedure::<(), ()>("a..b", |_| true), "a..b"),
         (gateway().topic::<()>("a..b", |_, _| true), "a..b"),
+        (gateway().disconnect_on("a..b"), "a..b"),
+        (gateway().on_arrival(|_| ListClear), "listed before"),
+        (with_presence().on_departure(|_| ListClear).on_departure(|_| ListClear), "two departures"),
+        (with_presence().presence::<List, u8>(|_, _| true), "listed twice"),
+        (gateway().limits(|it| it.presence_grace = std::time::Duration::MAX), "presence_grace"),
         (gateway().limits(|it| it.frame_len_max = 0), "frame_len_max"),
         (gateway().limits(|it| it.value_len_max = usize::MAX), "value_len_max"),
         (gateway().limits(|it| it.frame_rate_max = 0), "frame_rate_max"),
@@ -62,6 +72,7 @@ struct BranchInput(bool);
 fn schema_has_only_listed_types_and_tells_bodies_from_values() {
     let listed = gateway()
         .procedure::<Branch, Branch>("grow", |_| true)
+        .presence::<List, bool>(|_, _| true)
         .topic::<BranchInput>("a", |_, _| true);
     let schema: Value = listed.schema().parse().unwrap();
     let at = |path: &str| {
@@ -73,6 +84,8 @@ fn schema_has_only_listed_types_and_tells_bodies_from_values() {
     assert_eq!(schema["$schema"], "http://json-schema.org/draft-07/schema#");
     assert_eq!(at("entities/list")["required"], json!(["Add", "Put"]));
     assert_eq!(at("views/list/Part")["required"], json!(["value"]));
+    assert_eq!(at("views/list/Page/body")["type"], "integer");
+    assert_eq!(at("presence/list/body")["type"], json!(["boolean", "null"]));
     let types = ["work/chore/body", "work/chore/value", "queues/chore/body", "topics/a/value"];
     assert_eq!(types.map(|path| &at(path)["type"]), ["integer", "string", "string", "boolean"]);
     assert_eq!(at("procedures/grow/value")["required"], json!(["children"]));

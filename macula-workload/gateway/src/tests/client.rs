@@ -10,6 +10,11 @@ use tungstenite::protocol::WebSocketConfig;
 
 use super::WAIT_MAX;
 use super::program::SECRET;
+use crate::harness::apply_patch;
+use crate::wire::ProtocolRevision;
+
+/// Session of all clients.
+pub(super) const SESSION: &str = "0123456789abcdef";
 
 pub(super) trait TestStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
@@ -18,9 +23,15 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> TestStream for T {}
 pub(super) struct TestClient {
     pub(super) socket: WebSocketStream<Box<dyn TestStream>>,
     pub(super) last_id: u64,
+    /// Parts of the next frame.
+    parts: String,
 }
 
 impl TestClient {
+    pub(super) const fn new(socket: WebSocketStream<Box<dyn TestStream>>) -> Self {
+        Self { socket, last_id: 0, parts: String::new() }
+    }
+
     pub(super) async fn upgrade(
         stream: Box<dyn TestStream>,
         path: &str,
@@ -33,7 +44,7 @@ impl TestClient {
         let config = WebSocketConfig::default().read_buffer_size(4 << 10);
         let (socket, _) =
             tokio_tungstenite::client_async_with_config(request, stream, Some(config)).await?;
-        Ok(Self { socket, last_id: 0 })
+        Ok(Self::new(socket))
     }
 
     /// Sends a frame. The next read notices a closed socket.
@@ -43,18 +54,26 @@ impl TestClient {
 
     /// Returns the next frame but a ping, or `null` at the end.
     pub(super) async fn next(&mut self) -> Value {
-        let read = async {
-            while let Some(Ok(Message::Text(text))) = self.socket.next().await {
-                assert!(!text.contains(SECRET), "{text}");
-                let frame: Value = serde_json::from_str(&text).unwrap();
-                if frame["type"] != "ping" {
-                    return frame;
-                }
-                self.send(json!({"type": "pong"})).await;
+        tokio::time::timeout(WAIT_MAX, self.read()).await.expect("no frame has arrived")
+    }
+
+    /// As `next`, without a time limit.
+    pub(super) async fn read(&mut self) -> Value {
+        while let Some(Ok(Message::Text(text))) = self.socket.next().await {
+            self.parts.push_str(text.strip_prefix(['+', '=']).unwrap_or(&text));
+            if text.starts_with('+') {
+                continue;
             }
-            Value::Null
-        };
-        tokio::time::timeout(WAIT_MAX, read).await.expect("no frame has arrived")
+
+            let text = std::mem::take(&mut self.parts);
+            assert!(!text.contains(SECRET), "{text}");
+            let frame: Value = serde_json::from_str(&text).unwrap();
+            if frame["type"] != "ping" {
+                return frame;
+            }
+            self.send(json!({"type": "pong"})).await;
+        }
+        Value::Null
     }
 
     pub(super) async fn ask(&mut self, frame: Value) -> Value {
@@ -68,7 +87,7 @@ impl TestClient {
     }
 
     pub(super) async fn hello(&mut self, token: &str) -> Value {
-        self.ask(json!({"type": "hello", "token": token, "session": "0123456789abcdef"})).await
+        self.ask(json!({"type": "hello", "token": token, "session": SESSION, "revision": 2})).await
     }
 
     /// Sends a frame with the next id.
@@ -97,10 +116,7 @@ impl TestClient {
 pub(super) fn apply(view: &mut Value, frame: &Value) {
     match frame["type"].as_str() {
         Some("value") => view.clone_from(&frame["value"]),
-        Some("patch") => {
-            let patch: json_patch::Patch = serde_json::from_value(frame["ops"].clone()).unwrap();
-            json_patch::patch(view, &patch).unwrap();
-        }
+        Some("patch") => apply_patch(view, &frame["ops"], ProtocolRevision::LATEST),
         _ => panic!("{frame} is no version of a view"),
     }
 }

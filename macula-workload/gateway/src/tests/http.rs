@@ -114,6 +114,22 @@ fn late_body_extends_no_token_and_times_out() {
     });
 }
 
+#[test]
+fn post_runs_on_after_its_client_has_gone() {
+    simulate(async |site| {
+        let mut stream = send_head(&site, WAIT, "ada", "", 1).await;
+        stream.write_all(b"1").await.unwrap();
+        tokio::time::sleep(SECOND).await;
+        drop(stream);
+        tokio::time::sleep(SECOND).await;
+        assert_eq!(site.shared.usage.calls.total(), 1);
+
+        site.gate.add_permits(1);
+        site.until_unused().await;
+        assert_eq!(site.gate.available_permits(), 0);
+    });
+}
+
 #[tokio::test]
 async fn router_works_under_a_prefix_of_an_axum_server() {
     let (mut site, listener) =

@@ -17,9 +17,9 @@ use super::SECOND;
 use crate::{Authenticator as _, Jwt};
 
 #[derive(Clone)]
-struct MockKey(&'static str, Algorithm, EncodingKey);
+pub(super) struct MockKey(&'static str, Algorithm, EncodingKey);
 
-fn ec_key(id: &'static str) -> MockKey {
+pub(super) fn ec_key(id: &'static str) -> MockKey {
     MockKey(
         id,
         Algorithm::ES256,
@@ -27,41 +27,71 @@ fn ec_key(id: &'static str) -> MockKey {
     )
 }
 
+pub(super) fn rsa_key(id: &'static str) -> MockKey {
+    // PKCS #8 has 26 bytes before the key.
+    let pair = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
+    MockKey(id, Algorithm::RS256, EncodingKey::from_rsa_der(&pair.serialized_der()[26..]))
+}
+
+impl MockKey {
+    /// Returns a token with a type in its header.
+    pub(super) fn sign(&self, r#type: Option<&str>, claims: &Value) -> String {
+        let Self(id, algorithm, key) = self;
+        let mut header = Header::new(*algorithm);
+        header.kid = Some((*id).into());
+        header.typ = r#type.map(str::to_owned);
+        jsonwebtoken::encode(&header, claims, key).unwrap()
+    }
+}
+
 #[derive(Default)]
-struct MockDocuments {
-    discovery: Value,
-    keys: Vec<Value>,
+pub(super) struct MockDocuments {
+    pub(super) discovery: Value,
+    pub(super) keys: Vec<Value>,
     is_down: bool,
     fetches: usize,
 }
 
-struct MockProvider {
-    issuer: String,
+impl MockDocuments {
+    fn get(&mut self, name: Option<&str>) -> Result<Value, StatusCode> {
+        self.fetches += usize::from(name == Some("openid-configuration"));
+        match name {
+            _ if self.is_down => Err(StatusCode::BAD_GATEWAY),
+            Some("openid-configuration") if !self.discovery.is_null() => Ok(self.discovery.clone()),
+            Some("jwks.json") => Ok(json!({"keys": self.keys})),
+            _ => Err(StatusCode::NOT_FOUND),
+        }
+    }
+}
+
+pub(super) struct MockProvider {
+    pub(super) issuer: String,
     jwt: Jwt,
-    documents: Arc<Mutex<MockDocuments>>,
+    pub(super) documents: Arc<Mutex<MockDocuments>>,
 }
 
 impl MockProvider {
     async fn start(keys: &[&MockKey]) -> Self {
+        Self::below("/", keys).await
+    }
+
+    /// Starts a provider whose issuer has a path. The documents are below that path.
+    pub(super) async fn below(path: &str, keys: &[&MockKey]) -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let issuer = format!("http://{}/", listener.local_addr().unwrap());
-        let discovery = json!({"issuer": issuer, "jwks_uri": format!("{issuer}keys")});
+        let issuer = format!("http://{}{path}", listener.local_addr().unwrap());
+        let keys_url = format!("{}/.well-known/jwks.json", issuer.trim_end_matches('/'));
+        let discovery = json!({"issuer": issuer, "jwks_uri": keys_url});
         let documents =
             Arc::new(Mutex::new(MockDocuments { discovery, ..MockDocuments::default() }));
+
         let served = Arc::clone(&documents);
+        let folder = format!("{}/.well-known/", path.trim_end_matches('/'));
         let respond = move |uri: Uri| {
-            let (mut all, is_discovery) =
-                (served.lock(), uri == "/.well-known/openid-configuration");
-            all.fetches += usize::from(is_discovery);
-            let document =
-                if is_discovery { all.discovery.clone() } else { json!({"keys": all.keys}) };
-            std::future::ready(if all.is_down {
-                Err(StatusCode::BAD_GATEWAY)
-            } else {
-                Ok(([("connection", "close")], document.to_string()))
-            })
+            let document = served.lock().get(uri.path().strip_prefix(&folder));
+            std::future::ready(document.map(|it| ([("connection", "close")], it.to_string())))
         };
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(respond)).into_future());
+
         let provider = Self { jwt: Jwt::issuer(&issuer, "app").unwrap(), issuer, documents };
         provider.publish(keys);
         provider
@@ -76,12 +106,10 @@ impl MockProvider {
         self.documents.lock().keys = keys.chain([json!({"kty": "later"})]).collect();
     }
 
-    fn token(&self, MockKey(id, algorithm, key): &MockKey, changes: &Value) -> String {
+    fn token(&self, key: &MockKey, changes: &Value) -> String {
         let mut claims = json!({"iss": self.issuer, "aud": ["other", "app"], "sub": "ada", "exp": u32::MAX, "org": "acme"});
         json_patch::merge(&mut claims, changes);
-        let mut header = Header::new(*algorithm);
-        header.kid = Some((*id).into());
-        jsonwebtoken::encode(&header, &claims, key).unwrap()
+        key.sign(Some("JWT"), &claims)
     }
 
     /// Returns whether a token of a key is accepted; `None` if that is unknown.
@@ -146,7 +174,7 @@ async fn token_needs_its_issuer_audience_subject_and_time() {
     assert_eq!(json!([user.id(), user.claims()]), json!(["ada", {"org": "acme"}]));
     assert_eq!(user.expires_at(), Some(std::time::UNIX_EPOCH + u32::MAX * SECOND));
     let large = json!({"groups": "x".repeat(3_000)});
-    assert!(check(large.clone()).await.unwrap_err().to_string().contains("Jwt::claims"));
+    assert!(check(large.clone()).await.unwrap().is_none(), "no retry can help such a token");
     let chosen = provider.jwt.clone().claims(["org"]);
     assert!(
         chosen
@@ -156,6 +184,48 @@ async fn token_needs_its_issuer_audience_subject_and_time() {
             .unwrap()
             .has("org", "acme")
     );
+}
+
+#[tokio::test]
+async fn token_for_another_purpose_is_refused() {
+    let key = ec_key("a");
+    let provider = MockProvider::start(&[&key]).await;
+    let claims = json!({"iss": provider.issuer, "aud": "app", "sub": "ada", "exp": u32::MAX});
+    let accepts = async |token| provider.jwt.authenticate(token).await.unwrap().is_some();
+
+    for r#type in [None, Some("JWT"), Some("at+jwt"), Some("application/at+JWT")] {
+        assert!(accepts(key.sign(r#type, &claims)).await, "{type:?}");
+    }
+    assert!(!accepts(key.sign(Some("logout+jwt"), &claims)).await);
+    assert!(!accepts(provider.token(&key, &json!({"cnf": {"jkt": "x"}}))).await);
+}
+
+#[tokio::test]
+async fn key_may_have_a_padded_modulus_and_has_to_be_for_signatures() {
+    let key = rsa_key("a");
+    for (operation, is_accepted) in [("verify", Some(true)), ("encrypt", None)] {
+        let provider = MockProvider::start(&[&key]).await;
+        let mut jwk = provider.documents.lock().keys[0].take();
+        let modulus = BASE64URL_NOPAD.decode(jwk["n"].as_str().unwrap().as_bytes()).unwrap();
+        jwk["n"] = data_encoding::BASE64URL.encode(&[&[0], modulus.as_slice()].concat()).into();
+        jwk["key_ops"] = json!([operation]);
+        provider.documents.lock().keys[0] = jwk;
+
+        assert_eq!(provider.accepts(&key).await, is_accepted, "{operation}");
+    }
+}
+
+#[tokio::test]
+async fn token_that_is_newer_than_the_keys_is_not_refused_for_good() {
+    let (old, new) = (ec_key("old"), ec_key("new"));
+    let provider = MockProvider::start(&[&old]).await;
+    assert_eq!(provider.accepts(&old).await, Some(true));
+
+    provider.publish(&[&old, &new]);
+    let token = provider.token(&new, &json!({"iat": TokioClock.since_epoch().as_secs()}));
+    provider.jwt.authenticate(token.clone()).await.unwrap_err();
+    skip(30).await;
+    assert!(provider.jwt.authenticate(token).await.unwrap().is_some());
 }
 
 #[tokio::test]

@@ -31,12 +31,14 @@ async fn calls_and_streams_are_limited_by_connection_user_and_node() {
     clients[0].send(json!({"type": "end", "id": 2})).await;
     assert_has!(clients[0].open(ITEMS, "a").await, {"type": "value"});
     drop(clients);
+    site.gate.add_permits(4);
     site.until_unused().await;
 
     let mut client = site.client("ada").await;
     client.begin("call", json!({"route": WAIT, "body": "x".repeat(32 << 10)})).await;
     assert_error(&client.call(WAIT, "", ()).await, "overloaded", "user_calls_max");
     drop(client);
+    site.gate.add_permits(1);
     site.until_unused().await;
 }
 

@@ -1,24 +1,61 @@
-//! Warnings about failed requests.
+//! Lines of the log about failed requests and refused tokens.
 
 use macula_workload::Error;
 
 use super::memory::has_run_alone;
 use crate::error::ClientFailure;
 
-#[tokio::test(start_paused = true)]
-async fn warnings_about_failed_requests_have_a_length_and_a_rate() {
-    if has_run_alone("tests::log::") {
-        return;
-    }
+/// Returns the default log of this process while some work runs.
+async fn log_of(work: impl Future<Output = ()>) -> String {
     let path = std::env::temp_dir().join(format!("macula-gateway-log-{}", std::process::id()));
-    tracing_subscriber::fmt().with_writer(std::fs::File::create(&path).unwrap()).init();
-
-    for _ in 0..300 {
-        ClientFailure::internal(Error::other("x".repeat(10_000)));
-    }
+    let file = std::fs::File::create(&path).unwrap();
+    tracing_subscriber::fmt().with_ansi(false).with_writer(file).init();
+    work.await;
 
     let log = std::fs::read_to_string(&path).unwrap();
     std::fs::remove_file(path).unwrap();
+    log
+}
+
+#[tokio::test(start_paused = true)]
+async fn warnings_about_failed_requests_have_a_length_and_a_rate() {
+    if has_run_alone("tests::log::warnings") {
+        return;
+    }
+    let log = log_of(async {
+        for _ in 0..300 {
+            ClientFailure::internal(Error::other("x".repeat(10_000)));
+        }
+    });
+
+    let log = log.await;
     assert_eq!(log.lines().count(), 100);
     assert!(log.lines().all(|line| line.len() < 1_500));
+}
+
+#[cfg(feature = "jwt")]
+#[tokio::test(start_paused = true)]
+async fn log_names_the_wrong_setting_of_a_token_beside_a_flood_of_forged_ones() {
+    use crate::{Authenticator as _, Jwt};
+
+    if has_run_alone("tests::log::log_names") {
+        return;
+    }
+    let jwt = |issuer| Jwt::secret([1; 32], issuer, "app").unwrap();
+    let user = macula_workload::User::new("ada").unwrap();
+    let signed = [jwt("login").audience_claim("azp"), jwt("other")];
+    let signed = signed.map(|signer| signer.sign(&user, 60 * super::SECOND).unwrap());
+
+    let log = log_of(async {
+        for token in vec!["forged".to_owned(); 300].into_iter().chain(signed.clone()) {
+            assert!(jwt("login").authenticate(token).await.unwrap().is_none());
+        }
+    });
+
+    let log = log.await;
+    let warnings = Vec::from_iter(log.lines().filter(|line| line.contains("WARN")));
+    assert_eq!((log.lines().count(), warnings.len()), (12, 2), "{log}");
+    assert!(warnings[0].contains(r#"use `Jwt::audience_claim("azp")`"#), "{log}");
+    assert!(warnings[1].contains(r#"`iss` is "other", and the issuer is "login""#), "{log}");
+    assert!(signed.iter().all(|token| !log.contains(token)), "{log}");
 }

@@ -74,6 +74,10 @@ impl SocketStepper {
         ))
     }
 
+    fn end_call(&mut self) -> String {
+        self.input(Input::CallEnded(1, GatewayFrame::reply(crate::json::encode(&1, 1).unwrap())))
+    }
+
     fn pass(&mut self, seconds: u32) -> String {
         self.now += seconds * SECOND;
         while let Some((at, _)) = self.machine.poll_timeout().filter(|(at, _)| *at <= self.now) {
@@ -173,6 +177,36 @@ fn renewal_takes_one_token_of_the_same_user_and_outlasts_an_outage() {
 }
 
 #[test]
+fn token_with_an_id_is_checked_at_once_and_gets_a_response() {
+    let offer = r#"{"type":"token","id":7,"token":"t"}"#;
+    let mut socket = SocketStepper::ready(Duration::MAX);
+    assert_eq!(socket.frame(offer), "Authenticate");
+    assert_eq!(socket.frame(&offer.replace('7', "8")), "overloaded");
+    assert_eq!(socket.accept("ada", 60 * SECOND), "Recheck, reply");
+
+    // An outage of the provider leaves the old token in force.
+    let outage = ClientFailure::new(ErrorCode::Unavailable, "");
+    assert_eq!(socket.frame(offer), "Authenticate");
+    assert_eq!(socket.input(Input::Authenticated(Err(outage))), "unavailable");
+    assert_eq!(socket.frame(CALL), "Call");
+}
+
+#[test]
+fn worker_may_be_silent_for_its_announced_time_only_while_it_has_a_job() {
+    let worker = || {
+        let mut socket = SocketStepper::ready(Duration::MAX);
+        socket.frame(r#"{"type":"open","id":2,"route":"r","silence_ms":300000}"#);
+        socket
+    };
+    assert!(worker().pass(45).ends_with("Close unavailable"));
+
+    let mut busy = worker();
+    busy.job();
+    assert!(!busy.pass(299).contains("Close"));
+    assert!(busy.pass(1).ends_with("Close unavailable"));
+}
+
+#[test]
 fn only_results_of_running_attempts_are_free_of_the_rate() {
     let mut socket = SocketStepper::ready(Duration::MAX);
     socket.frame(OPEN);
@@ -195,14 +229,16 @@ fn move_waits_for_calls_and_attempts_and_can_be_cancelled() {
         socket
     };
     assert_eq!(moving().pass(1), "Close unavailable");
-    let (mut socket, ended) = (moving(), Input::CallEnded(1, crate::json::encode(&1, 1)));
+
+    let mut socket = moving();
     assert_eq!(
-        [socket.frame(CALL), socket.input(ended), socket.pass(2), socket.pass(1)],
+        [socket.frame(CALL), socket.end_call(), socket.pass(2), socket.pass(1)],
         ["Call", "reply", "", "Close unavailable"]
     );
-    let (mut socket, ended) = (moving(), Input::CallEnded(1, crate::json::encode(&1, 1)));
+
+    let mut socket = moving();
     assert_eq!(
-        [socket.frame(CALL), socket.pass(9), socket.input(ended)],
+        [socket.frame(CALL), socket.pass(9), socket.end_call()],
         ["Call", "", "reply, Close unavailable"]
     );
     let mut socket = moving();

@@ -6,7 +6,7 @@ use std::process::Command;
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 
 use super::assert_has;
-use super::program::{ITEMS, TestSite};
+use super::program::{ITEMS, List, TestSite, gateway};
 
 #[global_allocator]
 pub(super) static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
@@ -28,14 +28,19 @@ pub(super) fn has_run_alone(test: &str) -> bool {
 }
 
 #[tokio::test]
-async fn idle_socket_with_a_view_takes_at_most_16_kb() {
+async fn idle_socket_with_a_view_and_presence_takes_at_most_16_kb() {
     if has_run_alone("tests::memory::") {
         return;
     }
     let site = TestSite::start().await;
+    crate::spawn_presence(&site.node).await.unwrap();
+    let with_presence = gateway().presence::<List, ()>(|_, _| true);
+    let site = site.with_gateway(with_presence).await.listen().await;
+
     let connect = async |user| {
         let mut client = site.client(&format!("user{user}")).await;
         assert_has!(client.open(ITEMS, "a").await, {"value": []});
+        assert_has!(client.open("presence/list", "a").await, {"type": "value"});
         client.socket.into_inner()
     };
     let mut streams = vec![connect(0).await];

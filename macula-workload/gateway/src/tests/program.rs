@@ -11,15 +11,16 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_workload::entity::{EntityAddress, EntityContext};
 use macula_workload::job::{Job, Queue, QueueStatus};
 use macula_workload::test::LocalMesh;
+use macula_workload::topic::Topic;
 use macula_workload::{Error, Node, Result, User, entity};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use super::client::{TestClient, TestStream};
+use super::client::{SESSION, TestClient, TestStream};
 use super::until;
 use crate::shared::Shared;
 use crate::{Gateway, Limits};
@@ -32,6 +33,7 @@ pub(super) const ITEMS: &str = "views/list/Items";
 pub(super) const WAIT: &str = "procedures/wait";
 pub(super) const NEWS: &str = "topics/news.*";
 pub(super) const WORK: &str = "work/chore";
+pub(super) const SIGN_OUTS: &str = "sign-outs";
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct List {
@@ -64,6 +66,10 @@ impl List {
 
     async fn part(&self, team: String) -> Option<Value> {
         self.document.get(team).cloned()
+    }
+
+    async fn page(&self, first: usize) -> Vec<String> {
+        self.items.iter().skip(first).take(2).cloned().collect()
     }
 
     /// Has texts of users as keys.
@@ -119,9 +125,14 @@ pub(super) fn gateway() -> Gateway {
         .call::<List, ListPut>(member)
         .view(move |user, at| member(user, at).then_some(ListItems))
         .view(|user, _| Some(ListPart { team: user.claims()["team"].as_str()?.into() }))
+        .view_with(|_, _, first: usize| (first < 100).then_some(ListPage { first }))
         .view(|_, _| Some(ListPairs))
         .view(|_, _| Some(ListPop))
         .topic::<String>("news.*", rule)
+        .topic::<String>("inbox.*", |user, topic| {
+            topic.strip_prefix("inbox.") == Some(&Topic::segment(user.id()))
+        })
+        .disconnect_on(SIGN_OUTS)
         .idempotent_procedure::<(), String>("whoami", |user| rule(user, ""))
         .procedure::<Value, Value>("wait", |user| rule(user, ""))
         .procedure::<(), ()>("fail", |_| true)
@@ -182,6 +193,11 @@ impl TestSite {
         Self { node, shared, gate, address: None, runtime: Handle::current() }
     }
 
+    /// Returns a further gateway on the same node.
+    pub(super) async fn with_gateway(&self, gateway: Gateway) -> Self {
+        Self { shared: gateway.start(&self.node, Box::new(hook)).await.unwrap(), ..self.clone() }
+    }
+
     pub(super) async fn listen(self) -> Self {
         Self {
             address: Some(crate::serve(&self.node, self.router(), "127.0.0.1:0").await.unwrap()),
@@ -215,6 +231,14 @@ impl TestSite {
     pub(super) async fn client(&self, token: &str) -> TestClient {
         let mut client = self.socket().await.unwrap();
         super::assert_has!(client.hello(token).await, {"type": "ready"});
+        client
+    }
+
+    /// Returns a ready client of release 0.3.0.
+    pub(super) async fn old_client(&self, token: &str) -> TestClient {
+        let mut client = self.socket().await.unwrap();
+        let hello = json!({"type": "hello", "token": token, "session": SESSION});
+        super::assert_has!(client.ask(hello).await, {"type": "ready"});
         client
     }
 

@@ -36,10 +36,8 @@ async fn renewed_certificate_is_served_and_open_sockets_continue() {
         .header("sec-websocket-key", tungstenite::handshake::client::generate_key());
     let stream: Box<dyn TestStream> =
         Box::new(upgrade.send().await.unwrap().upgrade().await.unwrap());
-    let mut client = TestClient {
-        socket: WebSocketStream::from_raw_socket(stream, Role::Client, None).await,
-        last_id: 0,
-    };
+    let mut client =
+        TestClient::new(WebSocketStream::from_raw_socket(stream, Role::Client, None).await);
     client.hello("ada").await;
 
     let (new, script) = (issue(), |address| format!("https://{address}/client.js"));

@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 
 use super::program::{NEWS, TestSite, simulate};
-use super::{assert_has, until};
+use super::{assert_error, assert_has, until};
 use crate::topics::TopicRoute;
 
 #[tokio::test]
@@ -26,6 +26,28 @@ async fn client_gets_only_its_topic_and_a_gap_for_another_type() {
     pubsub.send("news.a", &[super::program::SECRET]).await.unwrap();
     assert_has!(client.next().await, {"type": "message", "id": 1, "value": "news.a"});
     assert_has!(client.next().await, {"type": "gap", "id": 1});
+}
+
+#[tokio::test]
+async fn any_user_has_an_inbox_of_their_own() {
+    let site = TestSite::start().await;
+    for user in ["auth0|64f1", "ada.l@example.com", "*", "ß", &"x".repeat(200)] {
+        let mut client = site.client(user).await;
+        assert_has!(client.open("topics/inbox.*", "inbox.{user}").await, {"type": "opened"});
+        assert_has!(client.open("topics/inbox.*", "inbox.bob").await, {"code": "forbidden"});
+
+        site.node.pubsub().send(&format!("inbox.{}", Topic::segment(user)), &user).await.unwrap();
+        assert_has!(client.next().await, {"type": "message", "value": user});
+    }
+}
+
+#[tokio::test]
+async fn invalid_topic_is_told_from_a_refused_one() {
+    let site = TestSite::start().await;
+    let mut client = site.client("ada").await;
+    for topic in ["news.*", "news.auth0|1", "other.a"] {
+        assert_error(&client.open(NEWS, topic).await, "invalid", "{user}");
+    }
 }
 
 #[test]

@@ -5,16 +5,18 @@ use std::sync::Arc;
 use futures_util::StreamExt as _;
 use macula_core::random::SeededRng;
 use macula_workload::entity::EntityAddress;
+use macula_workload::test::{self, LocalMesh};
 use serde_json::{Value, json};
 
 use super::client::apply;
-use super::program::{ADD, ITEMS, List, ListItems, TestSite, gateway, hook, simulate};
+use super::program::{ADD, ITEMS, ListItems, TestSite, gateway, simulate};
 use super::{SECOND, assert_has};
 use crate::views::ViewTable;
-use crate::wire::GatewayFrame;
+use crate::wire::{GatewayFrame, ProtocolRevision};
 
 const PUT: &str = "entities/list/Put";
 const PART: &str = "views/list/Part";
+const PAGE: &str = "views/list/Page";
 
 fn random_value(rng: &mut SeededRng, depth: u64) -> Value {
     let len = usize::try_from(rng.gen_range(5)).unwrap();
@@ -49,7 +51,8 @@ async fn equal_requests_share_a_view_until_the_last_one_ends() {
     let (site, table) = (TestSite::start().await, ViewTable::default());
     let open = async |id| {
         let to = EntityAddress::new("list", id).unwrap();
-        let mut frames = table.open::<List, _>(&site.shared.cx, to, ListItems).unwrap().frames;
+        let opened = table.open(&site.shared.cx, to, ListItems, ProtocolRevision::LATEST);
+        let mut frames = opened.unwrap().frames;
         let Some(GatewayFrame::Value { value }) = frames.next().await else { panic!("no value") };
         (frames, value)
     };
@@ -76,7 +79,12 @@ fn slow_client_skips_versions_and_harms_nobody() {
             assert_eq!(latest.as_array().unwrap().len(), count);
         }
         while view != latest {
-            apply(&mut view, &slow.next().await);
+            let frame = slow.next().await;
+            assert!(
+                versions == 0 || frame["type"] == "patch",
+                "the skipped versions are one patch"
+            );
+            apply(&mut view, &frame);
             versions += 1;
         }
         assert!(versions < 10, "{versions} versions were queued");
@@ -87,12 +95,7 @@ fn slow_client_skips_versions_and_harms_nobody() {
 #[test]
 fn view_never_goes_back_at_a_gateway_that_lags() {
     simulate(async |site| {
-        let mut lagging = site.clone();
-        lagging.shared = gateway()
-            .limits(|it| it.view_interval = SECOND)
-            .start(&site.node, Box::new(hook))
-            .await
-            .unwrap();
+        let lagging = site.with_gateway(gateway().limits(|it| it.view_interval = SECOND)).await;
         let (mut resident, mut client) = (lagging.client("bob").await, site.client("ada").await);
         assert_has!(resident.open(ITEMS, "a").await, {"value": []});
         client.call(ADD, "a", "x").await;
@@ -139,4 +142,107 @@ async fn text_in_a_view_is_never_parsed_as_json() {
         writer.call(ADD, "a", format!(":$serde_json::private::RawValue={text}")).await;
         assert_has!(reader.next().await, {"type": "value"});
     }
+}
+
+#[tokio::test]
+async fn parameters_pass_their_type_and_the_rule() {
+    let site = TestSite::start().await;
+    let mut client = site.client("ada").await;
+    for item in ["x", "y", "z"] {
+        client.call(ADD, "a", item).await;
+    }
+
+    for (route, params, expected) in [
+        (PAGE, json!(0), json!({"value": ["ada x", "ada y"]})),
+        (PAGE, json!(2), json!({"value": ["ada z"]})),
+        (PAGE, json!(100), json!({"code": "forbidden"})),
+        (PAGE, json!(-1), json!({"code": "invalid"})),
+        (PAGE, json!(null), json!({"code": "invalid"})),
+        (ITEMS, json!(0), json!({"code": "unsupported"})),
+        (ITEMS, json!("x".repeat(4_096)), json!({"code": "invalid"})),
+    ] {
+        let open = json!({"route": route, "to": "a", "params": params});
+        super::check_fields(&client.request("open", open).await, &expected);
+    }
+}
+
+#[tokio::test]
+async fn bad_state_ends_the_view_only_for_a_client_of_the_first_revision() {
+    let site = TestSite::with_limits(|it| it.value_len_max = 1_024).await;
+    let mut writer = site.client("ada").await;
+    writer.call(PUT, "a", json!({"red": 1})).await;
+    let mut new = site.client("bob").await;
+    let mut old = site.old_client("eve").await;
+    new.open(PART, "a").await;
+    old.open(PART, "a").await;
+
+    writer.call(PUT, "a", json!({"red": "x".repeat(1_024)})).await;
+    assert_has!(new.next().await, {"type": "stale", "id": 1, "code": "failed"});
+    assert_has!(old.next().await, {"type": "error", "id": 1, "code": "failed"});
+
+    writer.call(PUT, "a", json!({"red": 1})).await;
+    assert_has!(new.next().await, {"type": "value", "id": 1, "value": 1});
+    old.assert_silent().await;
+}
+
+#[test]
+fn view_that_is_opened_in_an_outage_begins_after_it() -> test::Result {
+    LocalMesh::simulated(3).run(async |mesh| {
+        let site = TestSite::simulated(&mesh, 0).await;
+        let mut client = site.client("ada").await;
+        client.call(ADD, "a", "x").await;
+
+        mesh.isolate(0).await;
+        tokio::time::sleep(15 * SECOND).await;
+        assert_has!(client.open(ITEMS, "a").await, {"type": "stale", "code": "unavailable"});
+        mesh.heal_all().await;
+        assert_has!(client.next().await, {"type": "value", "value": ["ada x"]});
+        Ok(())
+    })
+}
+
+#[test]
+fn reply_waits_for_the_views_of_its_entity_if_the_call_asks_for_that() {
+    simulate(async |site| {
+        let lagging = site.with_gateway(gateway().limits(|it| it.view_interval = SECOND)).await;
+        let mut client = lagging.client("ada").await;
+        let add = |item| json!({"route": ADD, "to": "a", "body": item, "await_views": true});
+        assert_has!(client.request("call", add("x")).await, {"value": 1, "shown": true});
+        let mut view = client.open(ITEMS, "a").await["value"].take();
+
+        // No version has the second call before the first one has its reply.
+        client.begin("call", add("y")).await;
+        client.begin("call", add("z")).await;
+        for count in [2, 3] {
+            apply(&mut view, &client.next().await);
+            assert_eq!(view.as_array().unwrap().len(), count);
+            assert_has!(client.next().await, {"value": count, "shown": true});
+        }
+
+        let unseen = json!({"route": PUT, "to": "a", "body": 1, "await_views": true});
+        assert_has!(client.request("call", unseen).await, {"type": "reply", "shown": true});
+        assert_has!(client.call(ADD, "a", "w").await, {"value": 4, "shown": null});
+    });
+}
+
+#[test]
+fn committed_call_succeeds_if_its_view_stays_behind() {
+    simulate(async |site| {
+        let stuck = site.with_gateway(gateway().limits(|it| it.view_interval = 60 * SECOND)).await;
+        let mut client = stuck.client("ada").await;
+        client.open(ITEMS, "a").await;
+        let call = json!({"route": ADD, "to": "a", "body": "x", "await_views": true});
+        assert_has!(client.request("call", call).await, {"value": 1, "shown": null});
+    });
+}
+
+#[tokio::test]
+async fn document_with_56_levels_is_stored_and_shown() {
+    let site = TestSite::start().await;
+    let mut client = site.client("ada").await;
+    let nested = |levels| (0..levels).fold(json!(1), |inner, _| json!({"red": inner}));
+
+    assert_has!(client.call(PUT, "a", nested(56)).await, {"type": "reply"});
+    assert_has!(client.call(PUT, "a", nested(57)).await, {"code": "invalid"});
+    assert_has!(client.open(PART, "a").await, {"value": nested(55)});
 }

@@ -1,0 +1,213 @@
+//! Stored list of the users who are present at one entity.
+//!
+//! # Invariants
+//!
+//! 1. A user enters the list in the commit that sends the arrival, and leaves it in the one that sends the departure. Messages
+//!    keep their order, so the entity gets the two in turns, each once.
+//! 2. The lease of each gateway in the list has been told of this roster. So no user stays longer than the user's gateways.
+//! 3. While a user has no gateway, the reminder is set.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use macula_workload::entity::{
+    EntityAddress, EntityContext, EntityContextInternals as _, EntityMessage,
+};
+use macula_workload::{Result, entity};
+use serde::{Deserialize, Serialize};
+
+use super::lease::{GatewayLeaseUnwatch, GatewayLeaseWatch, RETURN_TIME};
+use super::values::PresenceValuesDropGateway;
+
+/// Maximum number of users who arrive or depart in one request, and maximum length of each of their messages in bytes.
+/// Together they stay within the limits of a request.
+pub(super) const BATCH_USERS_MAX: usize = 32;
+pub(super) const NOTICE_LEN_MAX: usize = 2_560;
+
+/// Length of the users from which a roster takes no further one, in bytes. That is half of the limit of a state.
+const ROSTER_LEN_MAX: usize = 512 << 10;
+
+/// Bytes that a user counts beside the id and the departure.
+const USER_OVERHEAD: usize = 80;
+
+/// Delay of the reminder that indicates an outage, in which returning users could not be added.
+const OUTAGE_DELAY: Duration = Duration::from_millis(1_500);
+
+const REMINDER: &str = "depart";
+
+/// Gateways of each present user, by the numbers of their leases.
+pub(super) type RosterUsers = BTreeMap<String, BTreeSet<u64>>;
+
+/// User who has connected to a gateway, with the messages for the entity.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct UserArrival {
+    pub(super) user: String,
+    pub(super) arrival: Option<EntityMessage>,
+    pub(super) departure: Option<EntityMessage>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct PresenceRoster {
+    entity: Option<EntityAddress>,
+    users: BTreeMap<String, PresentUser>,
+    /// Time for which the reminder is set.
+    due: Option<SystemTime>,
+    /// Time before which nobody departs, after an outage.
+    postponed_until: Option<SystemTime>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct PresentUser {
+    gateways: BTreeSet<u64>,
+    departure: Option<EntityMessage>,
+    /// Time until which the user stays without a gateway.
+    stays_until: SystemTime,
+}
+
+#[entity(kind = "macula-presence")]
+impl PresenceRoster {
+    /// Adds users to a gateway. Returns those for whom the roster has no space.
+    pub(super) async fn join(
+        &mut self,
+        entity: EntityAddress,
+        gateway: u64,
+        arrivals: Vec<UserArrival>,
+        cx: &EntityContext<Self>,
+    ) -> Result<BTreeSet<String>> {
+        let had_gateway = self.has_gateway(gateway);
+        let mut len: usize =
+            self.users.iter().map(|(id, it)| len_of(id, it.departure.as_ref())).sum();
+        let mut refused = BTreeSet::new();
+
+        for UserArrival { user, arrival, departure } in arrivals {
+            if let Some(present) = self.users.get_mut(&user) {
+                present.gateways.insert(gateway);
+                continue;
+            }
+            if len >= ROSTER_LEN_MAX {
+                refused.insert(user);
+                continue;
+            }
+
+            if let Some(arrival) = arrival {
+                cx.tell_encoded(entity.clone(), arrival)?;
+            }
+            len += len_of(&user, departure.as_ref());
+            let stays_until = cx.wall_clock();
+            self.users
+                .insert(user, PresentUser { gateways: [gateway].into(), departure, stays_until });
+        }
+
+        self.entity = Some(entity);
+        if !had_gateway && self.has_gateway(gateway) {
+            cx.tell(&gateway.to_string(), &GatewayLeaseWatch { roster: cx.id().to_owned() })?;
+        }
+        self.set_reminder(cx)?;
+        Ok(refused)
+    }
+
+    /// Removes users from a gateway. Each stays for the time of the grace, in which a reloaded page joins again.
+    pub(super) async fn leave(
+        &mut self,
+        gateway: u64,
+        users: Vec<String>,
+        grace: Duration,
+        cx: &EntityContext<Self>,
+    ) -> Result<()> {
+        let had_gateway = self.has_gateway(gateway);
+        for user in users {
+            if let Some(present) = self.users.get_mut(&user) {
+                present.disconnect(gateway, cx.wall_clock() + grace);
+            }
+        }
+
+        if had_gateway && !self.has_gateway(gateway) {
+            cx.tell(&gateway.to_string(), &GatewayLeaseUnwatch { roster: cx.id().to_owned() })?;
+        }
+        self.set_reminder(cx)
+    }
+
+    pub(super) async fn users(&self) -> RosterUsers {
+        self.users.iter().map(|(id, user)| (id.clone(), user.gateways.clone())).collect()
+    }
+
+    /// Removes a gateway whose lease has ended. Its clients have had that whole time to connect to another one.
+    #[request(private)]
+    pub(super) async fn lose(&mut self, gateway: u64, cx: &EntityContext<Self>) -> Result<()> {
+        for present in self.users.values_mut() {
+            present.disconnect(gateway, cx.wall_clock());
+        }
+        cx.tell(cx.id(), &PresenceValuesDropGateway { gateway })?;
+        self.set_reminder(cx)
+    }
+
+    /// Removes the next users whose time is over.
+    #[request(private)]
+    async fn depart(&mut self, cx: &EntityContext<Self>) -> Result<()> {
+        self.postpone_after_outage(cx.wall_clock());
+
+        // A reminder keeps its delay if the clock is set back, so its time has come in any case.
+        let now = cx.wall_clock().max(self.due.take().unwrap_or(UNIX_EPOCH));
+        self.postponed_until.take_if(|until| *until <= now);
+        if self.postponed_until.is_some() {
+            return self.set_reminder(cx);
+        }
+
+        let is_over =
+            |_: &String, user: &mut PresentUser| user.departs_at().is_some_and(|time| time <= now);
+        for (_, user) in self.users.extract_if(.., is_over).take(BATCH_USERS_MAX) {
+            if let (Some(entity), Some(departure)) = (&self.entity, user.departure) {
+                cx.tell_encoded(entity.clone(), departure)?;
+            }
+        }
+
+        if self.users.is_empty() {
+            cx.expire(Duration::ZERO);
+        }
+        self.set_reminder(cx)
+    }
+
+    fn has_gateway(&self, gateway: u64) -> bool {
+        self.users.values().any(|user| user.gateways.contains(&gateway))
+    }
+
+    /// Gives all users time to return if the reminder is overdue. That happens once, so a host that is always late still goes on.
+    fn postpone_after_outage(&mut self, now: SystemTime) {
+        if self.due.is_some_and(|due| now > due + OUTAGE_DELAY) {
+            self.postponed_until.get_or_insert(now + RETURN_TIME);
+        }
+    }
+
+    fn set_reminder(&mut self, cx: &EntityContext<Self>) -> Result<()> {
+        let now = cx.wall_clock();
+        self.postpone_after_outage(now);
+
+        let Some(first) = self.users.values().filter_map(PresentUser::departs_at).min() else {
+            self.due = None;
+            self.postponed_until = None;
+            cx.forget(REMINDER);
+            return Ok(());
+        };
+
+        let due = first.max(now).max(self.postponed_until.unwrap_or(now));
+        self.due = Some(due);
+        let delay = due.duration_since(now).unwrap_or_default();
+        Ok(cx.remind(REMINDER, delay, &PresenceRosterDepart)?)
+    }
+}
+
+impl PresentUser {
+    fn disconnect(&mut self, gateway: u64, stays_until: SystemTime) {
+        if self.gateways.remove(&gateway) {
+            self.stays_until = self.stays_until.max(stays_until);
+        }
+    }
+
+    fn departs_at(&self) -> Option<SystemTime> {
+        self.gateways.is_empty().then_some(self.stays_until)
+    }
+}
+
+fn len_of(user: &str, departure: Option<&EntityMessage>) -> usize {
+    USER_OVERHEAD + user.len() + departure.map_or(0, |it| it.name.len() + it.body.len())
+}

@@ -1,0 +1,108 @@
+//! Ends of sockets, and frames on a slow link.
+
+use futures_util::StreamExt as _;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::client::{SESSION, TestClient};
+use super::program::{ADD, ITEMS, SIGN_OUTS, TestSite, gateway, simulate};
+use super::{SECOND, assert_error, assert_has};
+
+/// Connects with a number of the socket in its session. Returns the response too.
+async fn numbered(site: &TestSite, token: &str, socket: u64) -> (TestClient, Value) {
+    let mut client = site.socket().await.unwrap();
+    let hello = json!({"type": "hello", "token": token, "session": SESSION, "socket": socket});
+    let response = client.ask(hello).await;
+    (client, response)
+}
+
+#[test]
+fn newer_socket_replaces_the_older_one_of_its_session() {
+    simulate(async |site| {
+        let (mut first, _) = numbered(&site, "ada", 1).await;
+        let (mut of_other_user, _) = numbered(&site, "bob", 1).await;
+        let (mut third, _) = numbered(&site, "ada", 3).await;
+        assert_error(&first.next().await, "unavailable", "replaced");
+
+        // An attempt that the client has given up can arrive late.
+        numbered(&site, "ada", 2).await;
+        third.assert_silent().await;
+        of_other_user.assert_silent().await;
+    });
+}
+
+#[test]
+fn dead_sockets_of_a_session_do_not_use_up_the_limit_of_its_user() {
+    simulate(async |site| {
+        let site = site.with_gateway(gateway().limits(|it| it.user_connections_max = 2)).await;
+        let mut dead = Vec::new();
+        for socket in 1..10 {
+            let (client, response) = numbered(&site, "ada", socket).await;
+            assert_has!(response, {"type": "ready"});
+            dead.push(client);
+            sleep(2 * SECOND).await;
+        }
+    });
+}
+
+#[test]
+fn program_ends_all_sockets_of_one_user() {
+    simulate(async |site| {
+        let other_gateway = site.with_gateway(gateway()).await;
+        let sockets = [site.client("ada").await, other_gateway.client("ada").await];
+        let mut bystander = site.client("bob").await;
+
+        site.node.pubsub().send(SIGN_OUTS, &"ada").await.unwrap();
+        for mut client in sockets {
+            assert_has!(client.next().await, {"code": "unauthenticated", "id": null});
+            assert_eq!(client.next().await, Value::Null);
+        }
+        bystander.assert_silent().await;
+    });
+}
+
+#[test]
+fn calls_that_have_arrived_run_after_their_socket_has_closed() {
+    simulate(async |site| {
+        let mut client = site.client("ada").await;
+        for item in ["slow", "x", "y"] {
+            client.begin("call", json!({"route": ADD, "to": "a", "body": item})).await;
+        }
+        drop(client);
+
+        site.until_unused().await;
+        assert_eq!(site.items("a").await, ["ada slow", "ada x", "ada y"]);
+    });
+}
+
+#[test]
+fn long_frame_has_parts_only_for_a_client_that_knows_them() {
+    simulate(async |site| {
+        let text = "ß".repeat(50_000);
+        site.client("ada").await.call(ADD, "a", text.as_str()).await;
+
+        for (mut client, is_split) in
+            [(site.client("bob").await, true), (site.old_client("eve").await, false)]
+        {
+            client.begin("open", json!({"route": ITEMS, "to": "a"})).await;
+            let message = client.socket.next().await.unwrap().unwrap();
+            assert_eq!(message.len() <= 8_193, is_split, "{} bytes", message.len());
+        }
+        assert_has!(site.client("bob").await.open(ITEMS, "a").await, {"value": [format!("ada {text}")]});
+    });
+}
+
+#[test]
+fn client_that_reads_a_long_frame_slowly_keeps_its_socket() {
+    simulate(async |site| {
+        site.client("ada").await.call(ADD, "a", "x".repeat(200_000)).await;
+        let mut client = site.client("bob").await;
+        client.begin("open", json!({"route": ITEMS, "to": "a"})).await;
+
+        // The 25 parts take longer than a client may be silent.
+        while client.socket.next().await.unwrap().unwrap().to_text().unwrap().starts_with('+') {
+            sleep(3 * SECOND).await;
+        }
+        client.assert_silent().await;
+    });
+}

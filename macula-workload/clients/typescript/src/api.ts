@@ -1,12 +1,15 @@
 import type { MaculaError } from "./errors.js";
+import type { At, Body, CallArguments, Immutable, Names, OfKind, Snapshot, Value } from "./types.js";
+
+export type { Immutable };
 
 /** Client of a gateway whose routes have the types `Api`. */
 export interface Client<Api = UntypedApi> {
   /** Returns the handle of an entity, and sends nothing. */
-  entity<Kind extends Names<At<Api, "entities">> | Names<At<Api, "views">>>(
+  entity<Kind extends Names<At<Api, "entities">> | Names<At<Api, "views">> | Names<At<Api, "presence">>>(
     kind: Kind,
     id: string,
-  ): Entity<At<At<Api, "entities">, Kind>, At<At<Api, "views">, Kind>>;
+  ): Entity<OfKind<Api, "entities", Kind>, OfKind<Api, "views", Kind>, OfKind<Api, "presence", Kind>>;
   /** Calls a procedure. A lost socket gives `unknown`, unless the procedure is idempotent. */
   readonly call: Caller<At<Api, "procedures">>;
   /** Adds a job to a queue, and returns the job's id. */
@@ -26,7 +29,7 @@ export interface Client<Api = UntypedApi> {
   ): Promise<Value<At<Api, "results">, Queue>>;
   /** Cancels a job by its id. Returns false if the job has ended in another way. */
   readonly cancel: Caller<At<Api, "cancellations">>;
-  /** Receives the messages of a topic that matches a listed pattern, each at most once. */
+  /** Receives the messages of a topic that matches a listed pattern, each at most once. `{user}` stands for the user. */
   subscribe<Pattern extends Names<At<Api, "topics">>>(
     pattern: Pattern,
     topic: string,
@@ -35,6 +38,8 @@ export interface Client<Api = UntypedApi> {
   ): Stop;
   /** Returns the id of the user whom the token names, once the client is ready. */
   user(): Promise<string>;
+  /** Calls `token`, and hands the result to the gateway. Once this resolves, calls and streams have the new rights. */
+  renewToken(): Promise<void>;
   /** Reports the status now, and after each change of the status or its error. */
   onStatus(listener: StatusListener): Stop;
   /** Fails the open calls, ends the streams, and closes the sockets. */
@@ -42,20 +47,34 @@ export interface Client<Api = UntypedApi> {
 }
 
 /** Handle of one entity. */
-export interface Entity<Requests, Views> {
+export interface Entity<Requests, Views, Members = never> {
   /** Calls the entity. The call commits at most once, through any reconnect. */
-  readonly call: Caller<Requests>;
+  readonly call: Caller<Requests, EntityCallOptions<Views>>;
   /** Receives a view and its changes as frozen snapshots. Versions may be skipped, but never the last. */
   follow<Name extends Names<Views>>(
     name: Name,
-    onValue: (value: Immutable<Exclude<Value<Views, Name>, null>>) => unknown,
-    options?: FollowOptions,
+    onValue: (value: Snapshot<Views, Name>) => unknown,
+    ...rest: FollowArguments<Body<Views, Name>>
   ): Stop;
+  /** Makes the user present, and receives all present users with their values, by their ids. */
+  join(
+    onUsers: [Members] extends [never] ? never : (users: Immutable<At<Members, "value">>) => unknown,
+    options?: FollowOptions,
+  ): Presence<At<Members, "body">>;
+}
+
+/** Presence of this client at an entity. */
+export interface Presence<Attached> {
+  /** Attaches a value that the other users see, such as a cursor. `null` removes it. */
+  set(value: Immutable<Attached>): void;
+  readonly leave: Stop;
 }
 
 export interface ConnectOptions {
   /** Returns a current token. Called for each attempt to connect, and before a token expires. */
   token: () => string | Promise<string>;
+  /** Replaces `token` before an expiry and after a refusal. Give it if `token` returns a cached one until its last moment. */
+  freshToken?: (() => string | Promise<string>) | undefined;
   /** Class of the sockets. Default: the global `WebSocket`, or else that of `ws`. */
   WebSocket?: (new (url: string, protocol: string) => WebSocketLike) | undefined;
 }
@@ -67,7 +86,26 @@ export interface CallOptions {
   timeoutMs?: number | undefined;
 }
 
+export interface EntityCallOptions<Views> extends CallOptions {
+  /** Resolves the call only when this client's views of the entity show its effect, or at its time limit. */
+  awaitViews?: boolean | undefined;
+  /**
+   * Shows the expected effect at once, by a pure function for each view. The real effect replaces it in one step, and a
+   * failure takes it back. Implies `awaitViews`.
+   */
+  optimistic?: OptimisticUpdates<Views> | undefined;
+}
+
+export type OptimisticUpdates<Views> = {
+  [Name in Names<Views>]?: (
+    value: Snapshot<Views, Name>,
+    params: Immutable<Body<Views, Name>>,
+  ) => Snapshot<Views, Name>;
+};
+
 export interface FollowOptions {
+  /** Receives an error after which the stream goes on by itself, as with the next value. Default: log to the console. */
+  onStale?: ((error: MaculaError) => unknown) | undefined;
   /** Receives the error that ends the stream. Default: log to the console. */
   onError?: ((error: MaculaError) => unknown) | undefined;
 }
@@ -98,6 +136,7 @@ export interface WebSocketLike extends Record<"onopen" | "onmessage" | "onerror"
   send(text: string): void;
   close(): void;
   terminate?(): void;
+  readonly bufferedAmount?: number;
 }
 
 export type Status = "connecting" | "ready" | "closed";
@@ -106,32 +145,22 @@ export type StatusListener = (status: Status, error: MaculaError | undefined) =>
 /** Ends a stream or a listener. No callback runs afterwards. */
 export type Stop = () => void;
 
-/** `T`, read-only in depth. */
-export type Immutable<T> = T extends (infer Item)[]
-  ? Item[] extends T
-    ? readonly Immutable<Item>[]
-    : ImmutableFields<T>
-  : T extends object
-    ? ImmutableFields<T>
-    : T;
-// A mapped array type expands at once, which never ends for a recursive one. So only tuples are mapped.
-type ImmutableFields<T> = { readonly [Key in keyof T]: Immutable<T[Key]> };
-
 /** Types of a client without generated ones: all names and bodies are allowed. */
 export type UntypedApi = Record<
   "procedures" | "queues" | "topics" | "outputs" | "results" | "cancellations",
   UntypedRoutes
 > &
-  Record<"entities" | "views", Record<string, UntypedRoutes>>;
+  Record<"entities" | "views", Record<string, UntypedRoutes>> & {
+    presence: Record<string, { body: unknown; value: Record<string, unknown> }>;
+  };
 
 type UntypedRoutes = Record<string, { body: unknown; value: unknown }>;
-type At<T, Key> = Key extends keyof T ? T[Key] : never;
-type Names<Routes> = [Routes[keyof Routes]] extends [never] ? never : keyof Routes & string;
-type Value<Routes, Name> = At<At<Routes, Name>, "value">;
-type Arguments<Body> = null extends Body
-  ? [body?: Immutable<Body>, options?: CallOptions]
-  : [body: Immutable<Body>, options?: CallOptions];
-type Caller<Routes> = <Name extends Names<Routes>>(
+type FollowArguments<Params> = [Params] extends [never]
+  ? [options?: FollowOptions]
+  : null extends Params
+    ? [options?: FollowOptions & { params?: Immutable<Params> }]
+    : [options: FollowOptions & { params: Immutable<Params> }];
+type Caller<Routes, Options = CallOptions> = <Name extends Names<Routes>>(
   name: Name,
-  ...rest: Arguments<At<At<Routes, Name>, "body">>
+  ...rest: CallArguments<Body<Routes, Name>, Options>
 ) => Promise<Value<Routes, Name>>;

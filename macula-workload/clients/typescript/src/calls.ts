@@ -10,43 +10,75 @@ const TIMEOUT_MAX_MS = 120_000;
 /** Time for the gateway's own timeout to arrive, which can say that the call has not run. */
 const MARGIN_MAX_MS = 250;
 
-interface Call {
+/** Time that a call needs at least, after it has waited for the limits of the gateway. */
+const TURN_MIN_MS = 1_000;
+const LIMITS_ADVICE =
+  "the call has waited for earlier ones, within the gateway's `connection_calls_max` and `frame_rate_max`: " +
+  "make fewer calls at once, or raise `timeoutMs`";
+
+export interface CallTarget {
+  route: string;
+  to?: string;
+  await_views?: true;
+}
+
+/** Receiver of the end of a call. Unlike a promise, it runs before the next frame is read. */
+export interface CallOutcome {
+  /** `isShown` is true if the gateway has sent the views of the call's entity before. */
+  resolve(value: unknown, isShown: boolean): void;
+  reject(error: MaculaError): void;
+}
+
+export interface Call {
   readonly id: number;
-  readonly head: { route: string; to?: string; once?: string };
+  readonly head: CallTarget & { once?: string };
   /** Encoded at the start, so that each resend is the same request. */
   readonly body: string;
   readonly timer: Timer;
+  readonly timeoutMs: number;
   readonly remainingMs: () => number;
-  readonly resolve: (value: unknown) => void;
-  readonly reject: (error: MaculaError) => void;
+  readonly outcome: CallOutcome;
   /** The last socket that has carried the call. */
   socket?: Socket;
   resent?: boolean;
+  /** Whether the call had to wait for earlier ones before it was sent. */
+  wasQueued?: boolean;
 }
 
 /** Open calls of a session, in the order of their ids. */
 export class Calls {
   private readonly open = new Map<number, Call>();
+  private lastId = 0;
+  /** Last id at the time when a call could not be sent, because the socket had as many open ones as it takes. */
+  private queuedUpTo = 0;
 
   constructor(private readonly session: Session) {}
 
-  start(
-    target: { route: string; to?: string },
-    request: unknown,
-    options: CallOptions = {},
-  ): Promise<unknown> {
-    return new Promise((resolve, reject) => {
-      const id = this.session.nextId();
-      const head = options.once === undefined ? target : { ...target, once: options.once };
-      for (const [field, text] of Object.entries(head)) checkText(text, `\`${field}\``);
-      const body = encode(request, "body");
-      const timeoutMs = Math.min(options.timeoutMs ?? TIMEOUT_DEFAULT_MS, TIMEOUT_MAX_MS);
-      if (!(timeoutMs > 0)) throw new MaculaError("invalid", "`timeoutMs` is not a positive number");
-      const timer = setTimeout(() => this.expire(call), timeoutMs);
-      const call: Call = { id, head, body, timer, remainingMs: countdown(timeoutMs), resolve, reject };
-      this.open.set(id, call);
-      this.flush();
-    });
+  start(target: CallTarget, request: unknown, options?: CallOptions): Promise<unknown> {
+    return new Promise((resolve, reject) => this.begin(target, request, options, { resolve, reject }));
+  }
+
+  /** Begins a call, or throws if it is invalid. */
+  begin(target: CallTarget, request: unknown, options: CallOptions = {}, outcome: CallOutcome): Call {
+    const head = options.once === undefined ? target : { ...target, once: options.once };
+    for (const [field, text] of Object.entries(head)) {
+      if (field !== "await_views") checkText(text, `\`${field}\``);
+    }
+    const body = encode(request, "body");
+    const timeoutMs = Math.min(options.timeoutMs ?? TIMEOUT_DEFAULT_MS, TIMEOUT_MAX_MS);
+    if (!(timeoutMs > 0)) throw new MaculaError("invalid", "`timeoutMs` is not a positive number");
+
+    const id = this.session.nextId();
+    const timer = setTimeout(() => this.expire(call), timeoutMs);
+    const call: Call = { id, head, body, timer, timeoutMs, remainingMs: countdown(timeoutMs), outcome };
+    this.open.set(id, call);
+    this.lastId = id;
+    this.flush();
+    return call;
+  }
+
+  isEmpty(): boolean {
+    return this.open.size === 0;
   }
 
   /** Sends and resends calls, as far as the current socket takes them. */
@@ -54,8 +86,13 @@ export class Calls {
     const { socket } = this.session;
     if (!socket || socket.stalled) return;
     for (const call of this.open.values()) {
-      if (socket.calls.size >= socket.callsMax) return;
-      if (!call.socket?.calls.has(call.id)) this.send(call, socket);
+      if (call.socket?.calls.has(call.id)) continue;
+      if (socket.calls.size < socket.callsMax) {
+        this.send(call, socket);
+        continue;
+      }
+      this.queuedUpTo = this.lastId;
+      return;
     }
   }
 
@@ -69,8 +106,8 @@ export class Calls {
   receive(socket: Socket, frame: Answer): void {
     const call = this.open.get(frame.id);
     if (!call || !socket.calls.has(call.id)) return;
-    if (frame.type === "reply") this.remove(call).resolve(frame.value);
-    else if (frame.type === "error") this.fail(call, errorOf(frame), call.resent === true);
+    if (frame.type === "reply") this.remove(call).outcome.resolve(frame.value, frame.shown === true);
+    else if (frame.type === "error") this.fail(call, explained(call, errorOf(frame)), call.resent === true);
     this.session.advance();
   }
 
@@ -80,7 +117,11 @@ export class Calls {
 
   private send(call: Call, socket: Socket): void {
     const remainingMs = call.remainingMs();
-    if (remainingMs <= 0) return this.fail(call, this.timeoutError(call));
+    call.wasQueued = call.id <= this.queuedUpTo;
+    // A call that leaves at its last moment would have an unknown outcome.
+    const neededMs = call.wasQueued ? Math.min(TURN_MIN_MS, call.timeoutMs / 10) : 0;
+    if (remainingMs <= neededMs) return this.fail(call, this.timeoutError(call));
+
     const resend = call.socket !== undefined;
     const [done_below] = this.open.keys();
     const timeout_ms = Math.ceil(remainingMs - Math.min(remainingMs / 10, MARGIN_MAX_MS));
@@ -100,6 +141,9 @@ export class Calls {
 
   private timeoutError(call: Call): MaculaError {
     const cause = this.session.error;
+    const wasQueued = call.wasQueued ?? call.id <= this.queuedUpTo;
+    if (wasQueued && !cause) return new MaculaError("unavailable", LIMITS_ADVICE);
+
     const message = `${call.head.route} has timed out${cause ? `: ${cause.message}` : ""}`;
     return new MaculaError(cause?.code ?? "unavailable", message, { reference: cause?.reference });
   }
@@ -110,7 +154,7 @@ export class Calls {
       const details = { mayHaveRun: true, reference: error.reference, cause: error };
       error = new MaculaError("unknown", `the call may have run: ${error.message}`, details);
     }
-    this.remove(call).reject(error);
+    this.remove(call).outcome.reject(error);
   }
 
   private remove(call: Call): Call {
@@ -119,6 +163,13 @@ export class Calls {
     this.open.delete(call.id);
     return call;
   }
+}
+
+/** Adds to the gateway's timeout that a part of the time was spent in the client. */
+function explained(call: Call, error: MaculaError): MaculaError {
+  const isTimeout = error.code === "unknown" || error.code === "unavailable";
+  if (!call.wasQueued || !isTimeout) return error;
+  return new MaculaError(error.code, `${error.message}; ${LIMITS_ADVICE}`, error);
 }
 
 /** Counts down by two clocks: the monotonic one stops while a device sleeps, and the other can go back. */

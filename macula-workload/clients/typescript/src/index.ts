@@ -7,17 +7,19 @@ import type {
   SubscribeOptions,
   UntypedApi,
 } from "./api.js";
-import { MaculaError } from "./errors.js";
+import { Entities } from "./entities.js";
 import { awaitResult, followOutput } from "./jobs.js";
 import { Session } from "./session.js";
+import { Urls } from "./urls.js";
 
 export type * from "./api.js";
 export { type ErrorCode, MaculaError } from "./errors.js";
+export { guestToken } from "./random.js";
 
-type Callbacks = [onValue: (value: unknown) => unknown, options?: SubscribeOptions];
+type OnValue = (value: unknown) => unknown;
 
 /**
- * Returns a client at once, which connects and reconnects until `close`.
+ * Returns a client, which connects at its first use, and then reconnects by itself. So a module can export it.
  *
  * @param urls Base URL of the gateway, or those of several nodes. In a browser, a URL may be relative.
  */
@@ -25,43 +27,28 @@ export function connect<Api = UntypedApi>(
   urls: string | URL | readonly (string | URL)[],
   options: ConnectOptions,
 ): Client<Api> {
-  const sockets = [urls].flat().map(socketUrl);
-  if (sockets.length === 0) throw new MaculaError("invalid", "the list of URLs is empty");
-  let turn = Math.floor(Math.random() * sockets.length);
-  const session = new Session(() => sockets[turn++ % sockets.length] as string, options);
+  const session = new Session(new Urls(urls), options);
+  const entities = new Entities(session);
   const { calls, streams } = session;
-  const caller =
-    (prefix: string, target?: { to: string }) => (name: string, body: unknown, options?: CallOptions) =>
-      calls.start({ route: `${prefix}/${name}`, ...target }, body, options);
+  const caller = (prefix: string) => (name: string, body: unknown, options?: CallOptions) =>
+    calls.start({ route: `${prefix}/${name}` }, body, options);
+
   // The gateway checks each value against the Rust type from which `Api` is generated.
   return {
-    entity: (kind: string, to: string) => ({
-      call: caller(`entities/${kind}`, { to }),
-      follow: (name: string, ...rest: Callbacks) => streams.start(`views/${kind}/${name}`, to, ...rest),
-    }),
+    entity: entities.handle.bind(entities),
     call: caller("procedures"),
     enqueue: caller("queues"),
-    output: (queue: string, id: string, onItem: Callbacks[0], options?: OutputOptions) =>
+    output: (queue: string, id: string, onItem: OnValue, options?: OutputOptions) =>
       followOutput(streams, queue, id, onItem, options),
     result: (queue: string, id: string, options?: ResultOptions) => awaitResult(streams, queue, id, options),
     cancel: caller("cancellations"),
-    subscribe: (pattern: string, to: string, ...rest: Callbacks) =>
-      streams.start(`topics/${pattern}`, to, ...rest),
+    subscribe: (pattern: string, to: string, onMessage: OnValue, options?: SubscribeOptions) => {
+      const stream = streams.start({ route: `topics/${pattern}`, to }, onMessage, options);
+      return () => stream.stop();
+    },
     user: session.readyUser.bind(session),
+    renewToken: session.renewToken.bind(session),
     onStatus: session.onStatus.bind(session),
     close: session.close.bind(session),
   } satisfies Record<keyof Client, unknown> as unknown as Client<Api>;
-}
-
-function socketUrl(base: string | URL): string {
-  let url;
-  try {
-    url = new URL(base, typeof location === "undefined" ? undefined : location.href);
-  } catch (cause) {
-    throw new MaculaError("invalid", `${String(base)} is not a URL`, { cause });
-  }
-  if (!/^(http|ws)s?:$/.test(url.protocol)) {
-    throw new MaculaError("invalid", `${url.href} must begin with http://, https://, ws:// or wss://`);
-  }
-  return `${url.origin.replace(/^http/, "ws")}${url.pathname.replace(/\/$/, "")}/socket${url.search}`;
 }

@@ -6,10 +6,11 @@ export function followOutput(
   queue: string,
   id: string,
   onItem: (item: unknown) => unknown,
-  { onRestart, onGap, onEnd, onError }: OutputOptions = {},
+  { onRestart, onGap, onEnd, onStale, onError }: OutputOptions = {},
 ): Stop {
-  const options = { onGap, onError, onRestart: () => onRestart?.(), onReply: () => onEnd?.() };
-  return streams.start(`outputs/${queue}`, id, onItem, options);
+  const options = { onGap, onStale, onError, onRestart: () => onRestart?.(), onReply: () => onEnd?.() };
+  const stream = streams.start({ route: `outputs/${queue}`, to: id }, onItem, options);
+  return () => stream.stop();
 }
 
 export async function awaitResult(
@@ -23,9 +24,9 @@ export async function awaitResult(
   try {
     return await new Promise((resolve, reject) => {
       const options = { onReply: resolve, onError: reject, onClientClosed: reject };
-      const stop = streams.start(`results/${queue}`, id, () => {}, options);
+      const stream = streams.start({ route: `results/${queue}`, to: id }, () => {}, options);
       abort = () => {
-        stop();
+        stream.stop();
         reject(signal?.reason as Error);
       };
       signal?.addEventListener("abort", abort);

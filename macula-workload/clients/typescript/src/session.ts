@@ -1,11 +1,22 @@
 import type { ConnectOptions, Status, StatusListener, Stop } from "./api.js";
 import { Calls } from "./calls.js";
 import { MaculaError, notify, report } from "./errors.js";
-import { BACKOFF_MAX_MS, backoffMs, type Timer } from "./protocol.js";
+import { BACKOFF_MAX_MS, backoffMs, REVISION, type Timer } from "./protocol.js";
+import { sessionName } from "./random.js";
 import { Socket } from "./socket.js";
 import { Streams } from "./streams.js";
+import { Tokens } from "./tokens.js";
+import type { Urls } from "./urls.js";
+import { watchWakes } from "./wake.js";
 
-/** Keeps a socket ready, and carries the calls and streams from each socket to the next. */
+/** Time limit of a handshake. It doubles each time that all URLs have exceeded it. */
+const HANDSHAKE_TIMEOUT_MIN_MS = 5_000;
+const HANDSHAKE_TIMEOUT_MAX_MS = 30_000;
+
+/** Time for which the socket stays open after the last stream or listener has stopped. */
+const LINGER_MS = 5_000;
+
+/** Keeps a socket ready from the first use on, and carries the calls and streams from each socket to the next. */
 export class Session {
   readonly calls: Calls = new Calls(this);
   readonly streams: Streams = new Streams(this);
@@ -13,42 +24,79 @@ export class Session {
   socket: Socket | undefined;
   /** The reason why no socket is ready. */
   error: MaculaError | undefined;
+  private readonly tokens: Tokens;
   private attempt: Socket | undefined;
   /** Former sockets that still owe the replies of procedures. */
   private readonly retired = new Set<Socket>();
   private readonly listeners = new Set<StatusListener>();
   /** Callers that wait for a change of the status. Unlike listeners, they take no errors. */
   private readonly waiting: (() => void)[] = [];
-  private readonly name = randomHex(16);
+  /** Callers that wait for the end of the current attempt. */
+  private readonly awaitingAttempt: ((error?: MaculaError) => void)[] = [];
+  /** Set while the session is in use. */
+  private stopWatching: Stop | undefined;
+  private renewals: Promise<unknown> = Promise.resolve();
+  private name: string | undefined;
   private status: Status = "connecting";
   private user: string | undefined;
   private timer: Timer | undefined;
+  private linger: Timer | undefined;
   private lastId = 0;
+  private lastSerial = 0;
   private failures = 0;
+  private timeouts = 0;
+  private needsFreshToken = false;
 
   constructor(
-    private readonly nextUrl: () => string,
+    private readonly urls: Urls,
     private readonly options: ConnectOptions,
   ) {
-    this.connect();
+    this.tokens = new Tokens(options, (error) => {
+      if (this.socket) report(error);
+      else this.setStatus("connecting", error);
+    });
   }
 
   /** Returns the id for a call or a stream. Throws if the session is closed. */
   nextId(): number {
+    this.use();
     if (this.status === "closed") throw closedError();
     return ++this.lastId;
   }
 
   onStatus(listener: StatusListener): Stop {
+    this.use();
     this.listeners.add(listener);
     notify(listener, this.status, this.error);
-    return () => this.listeners.delete(listener);
+    return () => {
+      if (this.listeners.delete(listener)) this.release();
+    };
   }
 
   async readyUser(): Promise<string> {
+    this.use();
     while (this.status === "connecting") await new Promise<void>((wake) => this.waiting.push(wake));
     if (this.status === "closed" || this.user === undefined) throw closedError();
     return this.user;
+  }
+
+  /** Hands over the current token. The gateway checks one at a time, so the renewals take turns. */
+  renewToken(): Promise<void> {
+    const renewal = this.renewals.then(() => this.handOverToken());
+    this.renewals = renewal.catch(() => undefined);
+    return renewal;
+  }
+
+  /** Closes the socket soon, unless the program uses it again. A hot reload leaves the old client without users. */
+  release(): void {
+    clearTimeout(this.linger);
+    if (!this.stopWatching || this.listeners.size > 0 || !this.streams.isEmpty()) return;
+    this.linger = setTimeout(() => {
+      const isBusy = !this.calls.isEmpty() || this.waiting.length + this.awaitingAttempt.length > 0;
+      if (isBusy) return this.release();
+      this.disconnect();
+      this.setStatus("connecting");
+    }, LINGER_MS);
   }
 
   /** Closes the former sockets that are of no more use, and sends the calls that wait. */
@@ -64,20 +112,87 @@ export class Session {
   }
 
   close(): void {
-    clearTimeout(this.timer);
-    for (const socket of [this.socket, this.attempt, ...this.retired]) socket?.close();
+    this.disconnect();
     this.calls.failAll(closedError());
     this.streams.endAll(closedError());
+    this.endAttempt(closedError());
     this.setStatus("closed");
+  }
+
+  private use(): void {
+    clearTimeout(this.linger);
+    if (this.stopWatching || this.status === "closed") return;
+    this.stopWatching = watchWakes(() => this.onWake());
+    this.connect();
+  }
+
+  private disconnect(): void {
+    clearTimeout(this.timer);
+    clearTimeout(this.linger);
+    this.stopWatching?.();
+    this.stopWatching = undefined;
+    this.tokens.forget();
+
+    for (const socket of [this.socket, this.attempt, ...this.retired]) socket?.close();
+    this.socket = undefined;
+    this.attempt = undefined;
+    this.retired.clear();
+  }
+
+  private async handOverToken(): Promise<void> {
+    await this.tokens.idle();
+    const { socket } = this;
+    if (socket && !socket.stalled && socket.revision >= REVISION) {
+      try {
+        const token = await this.tokens.get();
+        await socket.offerToken(++this.lastId, token);
+        return;
+      } catch (error) {
+        // The gateway closes the socket if the token names another user. The next socket is then that user's.
+        if (!socket.closed) throw error;
+      }
+    }
+
+    if (this.status === "closed") throw closedError();
+    // An unused session asks for the token at its first use.
+    if (!this.stopWatching) return;
+    const error = await new Promise<MaculaError | undefined>((resolve) => {
+      this.awaitingAttempt.push(resolve);
+      this.connect();
+    });
+    if (error) throw error;
+  }
+
+  private onWake(): void {
+    if (this.socket && !this.socket.stalled) return this.socket.ping();
+
+    // An attempt that has lasted for long may belong to the network before.
+    const now = performance.now();
+    const isAttemptRecent = now - (this.attempt?.dialedAt ?? now) < HANDSHAKE_TIMEOUT_MIN_MS;
+    if (!this.attempt || !isAttemptRecent) this.connect();
   }
 
   private connectAfter(delayMs: number): void {
     clearTimeout(this.timer);
-    if (!this.attempt) this.timer = setTimeout(() => this.connect(), delayMs);
+    if (!this.attempt && this.stopWatching) this.timer = setTimeout(() => this.connect(), delayMs);
   }
 
   private connect(): void {
-    const socket: Socket = new Socket(this.nextUrl(), this.name, this.options, {
+    clearTimeout(this.timer);
+    this.attempt?.close();
+    const doublings = Math.floor(this.timeouts / this.urls.count);
+    const attempt = {
+      url: () => this.urls.next(),
+      session: (this.name ??= sessionName()),
+      serial: ++this.lastSerial,
+      timeoutMs: Math.min(HANDSHAKE_TIMEOUT_MIN_MS * 2 ** doublings, HANDSHAKE_TIMEOUT_MAX_MS),
+      tokens: this.tokens,
+      needsFreshToken: this.needsFreshToken,
+      WebSocket: this.options.WebSocket,
+    };
+    this.needsFreshToken = false;
+
+    const socket: Socket = new Socket(attempt, {
       ready: () => this.onReady(socket),
       stalledChanged: () => this.onStalledChanged(socket),
       closed: (error) => this.onClosed(socket, error),
@@ -91,21 +206,31 @@ export class Session {
     });
     this.attempt = socket;
     // The token function has run by now, and may have closed the client.
-    if (this.status === "closed") socket.close();
+    if (this.status === "closed") this.disconnect();
+  }
+
+  private endAttempt(error?: MaculaError): void {
+    this.attempt = undefined;
+    for (const resolve of this.awaitingAttempt.splice(0)) resolve(error);
   }
 
   private onReady(socket: Socket): void {
     if (this.user !== undefined && this.user !== socket.user) {
       this.calls.failAll(new MaculaError("unauthenticated", "the token now names another user"));
     }
-    if (this.socket) socket.pongTimeoutMs = this.socket.nextPongTimeoutMs;
+    socket.pongTimeoutMs = Math.max(socket.pongTimeoutMs, this.socket?.nextPongTimeoutMs ?? 0);
+    const wasQuick = socket.readyAt - (socket.dialedAt ?? 0) < HANDSHAKE_TIMEOUT_MIN_MS;
+    if (wasQuick) this.timeouts = 0;
+
     this.retire();
     this.socket = socket;
-    this.attempt = undefined;
     this.user = socket.user;
-    this.advance();
+    this.endAttempt();
+
+    // The views come first, so that a resent call can wait for them.
     this.streams.reopenAll();
-    this.setStatus("ready");
+    this.advance();
+    if (this.socket === socket) this.setStatus("ready");
   }
 
   private onStalledChanged(socket: Socket): void {
@@ -118,10 +243,15 @@ export class Session {
 
   private onClosed(socket: Socket, error: MaculaError): void {
     if (socket === this.socket) this.retire();
-    else if (socket === this.attempt) this.attempt = undefined;
+    else if (socket === this.attempt) this.endAttempt(error);
     else return this.advance();
+
+    if (socket.hasTimedOut) this.timeouts++;
+    // Only the first refusal forces a refresh, so that a signed-out user does not burden the provider.
+    this.needsFreshToken = error.code === "unauthenticated" && this.error?.code !== error.code;
     this.advance();
     this.connectAfter(backoffMs(this.failures++));
+
     if (this.socket && !this.socket.stalled) return;
     // The refusal of one node says more than the absence of the next.
     if (error.code === "unavailable" && this.error && this.error.code !== "unavailable") return;
@@ -137,6 +267,7 @@ export class Session {
   }
 
   private setStatus(status: Status, error?: MaculaError): void {
+    if (this.status === "closed") return;
     if (status === this.status && error?.message === this.error?.message) return;
     if (error && error.code !== this.error?.code && this.listeners.size === 0) report(error);
     this.status = status;
@@ -152,9 +283,4 @@ export class Session {
 function closedError(): MaculaError {
   // Programs retry after `unavailable`, which would never end here.
   return new MaculaError("invalid", "the client is closed");
-}
-
-function randomHex(len: number): string {
-  const bytes = crypto.getRandomValues(new Uint8Array(len));
-  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
 }

@@ -1,121 +1,235 @@
-import type { Stop, SubscribeOptions } from "./api.js";
+import type { SubscribeOptions } from "./api.js";
 import { type ErrorCode, MaculaError, notify, report } from "./errors.js";
 import { checkText } from "./json.js";
-import { freeze, patch } from "./patch.js";
-import { type Answer, backoffMs, errorOf, type Timer } from "./protocol.js";
+import { freeze, patch, share } from "./patch.js";
+import { type Answer, backoffMs, errorOf, REVISION, type Timer } from "./protocol.js";
 import type { Session } from "./session.js";
 import type { Socket } from "./socket.js";
 
+/** Errors that end a view. After any other one, the next state or the next owner may give a value again. */
+const FINAL: readonly ErrorCode[] = ["forbidden", "invalid", "unauthenticated"];
+/** Errors that do not end the other streams. */
 const TRANSIENT: readonly ErrorCode[] = ["unavailable", "overloaded", "unsupported"];
 
-/** Callbacks of the streams about a job, beside those that a program gives. */
-interface StreamOptions extends SubscribeOptions {
+/** Least time between two values of presence. A cursor would otherwise use up the gateway's rate of frames. */
+const VALUE_INTERVAL_MS = 50;
+
+export interface StreamTarget {
+  readonly route: string;
+  readonly to: string;
+  /** Parameters of a view, as JSON. */
+  readonly params?: string | undefined;
+}
+
+/** Callbacks of the client's own parts, beside those that a program gives. */
+export interface StreamOptions extends SubscribeOptions {
   /** Runs when the stream begins again. Such a stream misses nothing by a reconnect. */
   onRestart?: () => unknown;
   onReply?: (value: unknown) => unknown;
   onClientClosed?: (error: MaculaError) => unknown;
 }
 
-interface Stream {
-  readonly route: string;
-  readonly to: string;
-  readonly onValue: (value: unknown) => unknown;
-  readonly options: StreamOptions;
-  /** New at each opening, so that late frames of an earlier one find no stream. */
-  id: number;
-  failures: number;
-  hasWorked?: boolean;
-  socket?: Socket | undefined;
-  retry?: Timer;
-  snapshot?: unknown;
-}
-
 /** Views, subscriptions and followed jobs of a session. */
 export class Streams {
-  private readonly open = new Map<number, Stream>();
+  /** Streams by their current ids. */
+  readonly open = new Map<number, Stream>();
 
   constructor(private readonly session: Session) {}
 
-  start(route: string, to: string, onValue: Stream["onValue"], options: StreamOptions = {}): Stop {
-    const stream: Stream = { route, to, onValue, options, id: 0, failures: 0 };
-    this.reopen(stream);
-    return () => this.end(stream);
+  start(target: StreamTarget, onValue: (value: unknown) => unknown, options: StreamOptions = {}): Stream {
+    const stream = new Stream(this.session, target, onValue, options);
+    stream.reopen();
+    return stream;
+  }
+
+  isEmpty(): boolean {
+    return this.open.size === 0;
   }
 
   reopenAll(): void {
-    for (const stream of [...this.open.values()]) this.reopen(stream);
+    for (const stream of [...this.open.values()]) stream.reopen();
   }
 
   endAll(error: MaculaError): void {
     for (const stream of this.open.values()) {
-      this.end(stream);
+      stream.stop();
       notify(stream.options.onClientClosed, error);
     }
   }
 
   receive(frame: Answer): void {
-    const stream = this.open.get(frame.id);
-    if (!stream) return;
-    switch (frame.type) {
-      case "value":
-        stream.hasWorked = true;
-        stream.failures = 0;
-        stream.snapshot = freeze(frame.value);
-        return notify(stream.onValue, stream.snapshot);
-      case "patch":
-        try {
-          stream.snapshot = patch(stream.snapshot, frame.ops);
-        } catch (cause) {
-          return this.fail(stream, new MaculaError("undecodable", "a patch does not fit", { cause }));
-        }
-        return notify(stream.onValue, stream.snapshot);
-      case "opened":
-        notify(stream.hasWorked ? (stream.options.onRestart ?? stream.options.onGap) : stream.options.onOpen);
-        stream.hasWorked = true;
-        stream.failures = 0;
-        return;
-      case "message":
-        return notify(stream.onValue, frame.value);
-      case "gap":
-        return notify(stream.options.onGap);
-      case "restart":
-        return notify(stream.options.onRestart);
-      case "reply":
-        stream.socket = undefined;
-        this.end(stream);
-        return notify(stream.options.onReply, frame.value);
-      case "error":
-        stream.socket = undefined;
-        if (!stream.hasWorked || !TRANSIENT.includes(frame.code)) return this.fail(stream, errorOf(frame));
-        stream.retry = setTimeout(() => this.reopen(stream), backoffMs(stream.failures++));
-    }
+    this.open.get(frame.id)?.receive(frame);
+  }
+}
+
+/** Stream that opens again on each new socket, and after each error that can pass. */
+export class Stream {
+  /** Whether the gateway has answered the last opening. */
+  isAnswered = false;
+  /** New at each opening, so that late frames of an earlier one find no stream. */
+  private id = 0;
+  private failures = 0;
+  private hasWorked = false;
+  private socket: Socket | undefined;
+  private retry: Timer | undefined;
+  private snapshot: unknown;
+  /** Code of the last error, until the stream works again. */
+  private staleCode: ErrorCode | undefined;
+  /** Value of presence as JSON, and the one that the gateway has. */
+  private value = "null";
+  private sentValue = "null";
+  private valuePause: Timer | undefined;
+
+  constructor(
+    private readonly session: Session,
+    private readonly target: StreamTarget,
+    private readonly onValue: (value: unknown) => unknown,
+    readonly options: StreamOptions,
+  ) {}
+
+  stop(): void {
+    const wasOpen = this.session.streams.open.has(this.id);
+    this.end();
+    if (wasOpen) this.session.release();
   }
 
-  private reopen(stream: Stream): void {
-    this.end(stream);
+  reopen(): void {
+    this.end();
     try {
-      const target = { route: checkText(stream.route, "`route`"), to: checkText(stream.to, "`to`") };
-      stream.id = this.session.nextId();
-      const error = this.session.socket?.send({ type: "open", id: stream.id, ...target });
-      if (error) throw error;
-      stream.socket = this.session.socket;
-      this.open.set(stream.id, stream);
+      const { route, to, params } = this.target;
+      const head = { type: "open", route: checkText(route, "`route`"), to: checkText(to, "`to`") };
+      this.id = this.session.nextId();
+      this.session.streams.open.set(this.id, this);
+      this.send(JSON.stringify({ ...head, id: this.id }), params);
     } catch (error) {
       // The program must hold the stream's `Stop` before `onError` runs.
-      stream.retry = setTimeout(() => this.fail(stream, error as MaculaError), 0);
+      this.retry = setTimeout(() => this.fail(error as MaculaError), 0);
     }
   }
 
-  private fail(stream: Stream, error: MaculaError): void {
-    this.end(stream);
-    if (stream.options.onError) notify(stream.options.onError, error);
-    else report(new MaculaError(error.code, `${stream.route} has ended: ${error.message}`, error));
+  setValue(json: string): void {
+    this.value = json;
+    this.sendValue();
   }
 
-  private end(stream: Stream): void {
-    clearTimeout(stream.retry);
-    stream.socket?.send({ type: "end", id: stream.id });
-    stream.socket = undefined;
-    this.open.delete(stream.id);
+  receive(frame: Answer): void {
+    switch (frame.type) {
+      case "value":
+        this.markWorking();
+        return this.show(freeze(share(this.snapshot, frame.value)));
+      case "patch":
+        try {
+          this.snapshot = patch(this.snapshot, frame.ops);
+        } catch (cause) {
+          return this.retryAfter(new MaculaError("undecodable", "a patch does not fit", { cause }));
+        }
+        return this.show(this.snapshot);
+      case "stale":
+        this.isAnswered = true;
+        return this.markStale(errorOf(frame));
+      case "opened": {
+        const { onRestart, onGap, onOpen } = this.options;
+        const callback = this.hasWorked ? (onRestart ?? onGap) : onOpen;
+        this.markWorking();
+        return notify(callback);
+      }
+      case "message":
+        return notify(this.onValue, frame.value);
+      case "gap":
+        return notify(this.options.onGap);
+      case "restart":
+        return notify(this.options.onRestart);
+      case "reply":
+        this.socket = undefined;
+        this.stop();
+        return notify(this.options.onReply, frame.value);
+      case "error": {
+        this.socket = undefined;
+        const isView = /^(views|presence)\//.test(this.target.route);
+        const isFinal = isView ? FINAL.includes(frame.code) : !TRANSIENT.includes(frame.code);
+        return isFinal ? this.fail(errorOf(frame)) : this.retryAfter(errorOf(frame));
+      }
+    }
   }
+
+  private send(head: string, params: string | undefined): void {
+    const { socket } = this.session;
+    if (!socket) return;
+
+    // Such a gateway would ignore the parameters, and send another view. The next socket may reach a newer one.
+    if (params !== undefined && socket.revision < REVISION) {
+      const error = new MaculaError("unsupported", "this gateway is too old for the parameters of a view");
+      this.retry = setTimeout(() => this.markStale(error), 0);
+      return;
+    }
+
+    const error = socket.send(params === undefined ? head : `${head.slice(0, -1)},"params":${params}}`);
+    if (error) throw error;
+    this.socket = socket;
+  }
+
+  private sendValue(): void {
+    // A gateway that has not answered may not know the frame.
+    if (!this.isAnswered || !this.socket || this.valuePause || this.value === this.sentValue) return;
+    this.sentValue = this.value;
+    this.valuePause = setTimeout(() => {
+      this.valuePause = undefined;
+      this.sendValue();
+    }, VALUE_INTERVAL_MS);
+
+    const error = this.socket.send(`{"type":"set","id":${this.id},"value":${this.value}}`);
+    if (error) this.markStale(error);
+  }
+
+  private show(snapshot: unknown): void {
+    this.snapshot = snapshot;
+    this.staleCode = undefined;
+    notify(this.onValue, snapshot);
+  }
+
+  private markWorking(): void {
+    this.isAnswered = true;
+    this.hasWorked = true;
+    this.failures = 0;
+    this.staleCode = undefined;
+    this.sendValue();
+  }
+
+  private markStale(error: MaculaError): void {
+    if (error.code === this.staleCode) return;
+    this.staleCode = error.code;
+    if (this.options.onStale) notify(this.options.onStale, error);
+    else reportStream(this.target, "is interrupted", error);
+  }
+
+  private retryAfter(error: MaculaError): void {
+    // The id stays listed, so that a new socket opens the stream sooner. Its later frames are of no use.
+    this.end();
+    this.id = this.session.nextId();
+    this.session.streams.open.set(this.id, this);
+    this.retry = setTimeout(() => this.reopen(), backoffMs(this.failures++));
+    this.markStale(error);
+  }
+
+  private fail(error: MaculaError): void {
+    this.stop();
+    if (this.options.onError) notify(this.options.onError, error);
+    else reportStream(this.target, "has ended", error);
+  }
+
+  private end(): void {
+    clearTimeout(this.retry);
+    clearTimeout(this.valuePause);
+    this.valuePause = undefined;
+    this.sentValue = "null";
+    this.isAnswered = false;
+
+    this.socket?.send({ type: "end", id: this.id });
+    this.socket = undefined;
+    this.session.streams.open.delete(this.id);
+  }
+}
+
+export function reportStream({ route }: StreamTarget, event: string, error: MaculaError): void {
+  report(new MaculaError(error.code, `${route} ${event}: ${error.message}`, error));
 }

@@ -100,3 +100,21 @@ for (const [name, user, sleepMs] of [
     assert.deepEqual(await call, ["unknown", true]);
   });
 }
+
+test("calls that wait for earlier ones fail with the limits, and none leaves too late (centrifuge-js#23)", async (t) => {
+  const { app, accept, clock } = world(t);
+  const socket = await accept({ calls_max: 1 });
+  const [first, second] = [app.enqueue("mail", 1), app.enqueue("mail", 2)];
+  const refused = assert.rejects(second, {
+    code: "unavailable",
+    mayHaveRun: false,
+    message: /frame_rate_max/,
+  });
+  for (let elapsed = 0; elapsed < 9_500; elapsed += 500) {
+    await clock.advance(500);
+    socket.say("pong");
+  }
+  socket.say("reply", { id: 1, value: "mail-1" });
+  await Promise.all([first, refused]);
+  assert.equal(socket.all("call").length, 1);
+});

@@ -16,12 +16,10 @@ class Model {
     // A gateway may still handle the frames of a socket that the client has given up.
     const frame = Math.random() < (socket.closed ? 0.05 : 0.7) && socket.sent.shift();
     if (frame) this.handle(link, frame);
+    // Each world loses a reply at least once.
+    if (frame && frame.type === "call" && this.resends === 0) socket.onclose();
     if (socket.closed || link.silent) return;
-    for (const [id, len] of link.views) {
-      const ops = this.log.slice(len).map((value) => ({ op: "add", path: "/-", value }));
-      if (ops.length > 0) link.out.push(["patch", { id, ops }]);
-      link.views.set(id, this.log.length);
-    }
+    this.sendViews(link);
     for (const [type, fields] of link.out.splice(0, Math.random() * 3)) {
       if (type === "reply") link.calls--;
       socket.say(type, fields);
@@ -32,9 +30,19 @@ class Model {
     else if (dice < 0.065) link.silent = true;
   }
 
+  private sendViews(link: Link) {
+    for (const [id, len] of link.views) {
+      const ops = this.log.slice(len).map((value) => ({ op: "add", path: "/-", value }));
+      if (ops.length > 0) link.out.push(["patch", { id, ops }]);
+      link.views.set(id, this.log.length);
+    }
+  }
+
   private handle(link: Link, frame: Frame) {
     const { type, id } = frame;
-    if (type === "hello") link.out.push(["ready", { user: "ada", calls_max: 4, frame_len_max: 999 }]);
+    const { revision } = link;
+    if (type === "hello")
+      link.out.push(["ready", { user: "ada", calls_max: 4, frame_len_max: 999, revision }]);
     if (type === "ping") link.out.push(["pong", {}]);
     if (type === "end") link.views.delete(id);
     if (type === "open") {
@@ -47,13 +55,17 @@ class Model {
     this.doneBelow = Math.max(this.doneBelow, Number(frame.done_below));
     if (id < this.doneBelow) return;
     if (frame.to && !this.replies.has(id)) this.replies.set(id, this.log.push(frame.body) - 1);
-    link.out.push(["reply", { id, value: this.replies.get(id) }]);
+    const shown = frame.await_views === true && revision === 2;
+    if (shown) this.sendViews(link);
+    link.out.push(["reply", { id, value: this.replies.get(id), shown }]);
   }
 }
 
 class Link {
   readonly out: [string, object][] = [];
   readonly views = new Map<number, number>();
+  /** The gateways are in the middle of a deploy. */
+  readonly revision = Math.random() < 0.3 ? 1 : 2;
   calls = 0;
   silent = false;
 
@@ -85,5 +97,35 @@ for (let seed = 1; seed <= 25; seed++) {
     );
     assert.ok(model.resends > 0);
     assert.equal(sockets.filter((socket) => !socket.closed).length, 1);
+  });
+}
+
+for (let seed = 1; seed <= 25; seed++) {
+  test(`an optimistic entry neither vanishes nor shows twice, with seed ${seed}`, async (t) => {
+    const { poll, clock, sockets } = world(t, { seed });
+    const model = new Model();
+    const views: number[][] = [];
+    const unshown: number[] = [];
+    let resolved = 0;
+    poll.follow("Log", (log) => views.push(log as number[]));
+
+    for (let step = 0; step < 1_100; step++) {
+      // Calls come in bursts, so that several are open at once. An optimistic entry is negative.
+      for (let entry = step / 10 + 1; step % 30 === 0 && step < 600 && entry <= step / 10 + 3; entry++) {
+        const optimistic = { Log: (log: unknown) => [...(log as number[]), -entry] };
+        void poll.call("Append", entry, { timeoutMs: Infinity, optimistic }).then(() => {
+          resolved++;
+          if (!views.at(-1)?.includes(entry)) unshown.push(entry);
+        });
+      }
+      await clock.advance(80);
+      for (const socket of sockets) model.step(socket, step < 600);
+    }
+
+    for (const [index, view] of views.entries()) {
+      assert.deepEqual(view.map(Math.abs), model.log.slice(0, view.length), "an entry shows twice");
+      assert.ok(view.length >= (views[index - 1]?.length ?? 0), "an entry has vanished");
+    }
+    assert.deepEqual([resolved, unshown, views.at(-1)], [60, [], model.log]);
   });
 }

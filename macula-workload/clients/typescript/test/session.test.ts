@@ -28,7 +28,7 @@ test("an app that wakes does not send its expired token (convex-swift#16)", asyn
   const first = await accept();
   first.onclose();
   const second = await accept();
-  assert.deepEqual(second.last("hello"), { ...first.last("hello"), token: "t2" });
+  assert.deepEqual(second.last("hello"), { ...first.last("hello"), token: "t2", socket: 2 });
   second.say("renew");
   await clock.advance(0);
   assert.equal(second.last("token").token, "t3");
@@ -92,7 +92,7 @@ test("attempts take the URLs in turn, and end after 5 s", async (t) => {
 });
 
 test("connect refuses unusable URLs", () => {
-  for (const urls of [[], "/api", "localhost:80"])
+  for (const urls of [[], "http://", "localhost:80"])
     assert.throws(() => connect(urls, { token: () => "" }), { code: "invalid" });
 });
 
@@ -142,7 +142,7 @@ test("a renewal outlasts a token function that throws or hangs (convex-auth#363)
   const { accept, clock } = world(t, { token: () => tokens.shift()?.() ?? "second" });
   const socket = await accept();
   socket.say("renew");
-  await clock.advance(30_000);
+  await clock.advance(31_000);
   assert.deepEqual(socket.all("token"), [{ type: "token", token: "second" }]);
 });
 

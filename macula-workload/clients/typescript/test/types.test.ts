@@ -3,6 +3,7 @@ import { test } from "node:test";
 import { spawnSync } from "node:child_process";
 import { readFileSync } from "node:fs";
 import type { Client } from "../src/index.js";
+import type { Hooks } from "../src/react.js";
 import type { Api, Illegal, Table } from "./generated.js";
 
 const generate = (input: string) =>
@@ -19,6 +20,13 @@ test("macula-types refuses other input", () => {
   const { status, stdout, stderr } = generate("{}");
   assert.deepEqual([status, stdout], [1, ""]);
   assert.match(stderr, /usage/);
+});
+
+test("macula-types keeps the variants of a flattened optional enum (schemars#464)", () => {
+  const variant = { type: "object", properties: { type: { const: "move" } }, required: ["type"] };
+  const flat = { type: "object", properties: { id: { type: "integer" } }, anyOf: [{ oneOf: [variant] }, {}] };
+  const schema = { title: "Api", type: "object", properties: { flat } };
+  assert.match(generate(JSON.stringify(schema)).stdout, /type: "move"[^]*id\?: number/);
 });
 
 // Only the compiler runs the following tests.
@@ -76,4 +84,41 @@ export async function refused(app: Client<Api>) {
 
 export function optionalView(app: Client<{ views: { match: { Seat: { value: Table | null } } } }>) {
   app.entity("match", "7").follow("Seat", (table) => table.own);
+}
+
+interface RoomApi {
+  entities: { room: { Post: { body: { text: string }; value: number } } };
+  views: { room: { Page: { body: { before: number }; value: string[] }; Count: { value: number } } };
+  presence: { room: { body: { typing: boolean } | null; value: Record<string, { typing: boolean } | null> } };
+}
+
+export async function room(app: Client<RoomApi>, earlier: Client<Api>) {
+  const room = app.entity("room", "7");
+  room.follow("Page", (lines) => lines satisfies readonly string[], { params: { before: 1 } });
+  room.join((users) => users.ada?.typing).set({ typing: true });
+  await room.call(
+    "Post",
+    { text: "" },
+    { optimistic: { Page: (lines, { before }) => [...lines, `${before}`] } },
+  );
+  // @ts-expect-error: missing parameters
+  room.follow("Page", () => 0);
+  // @ts-expect-error: the view has no parameters
+  room.follow("Count", () => 0, { params: 1 });
+  // @ts-expect-error: wrong value
+  room.join(() => 0).set({ typing: 1 });
+  // @ts-expect-error: wrong type of the view
+  await room.call("Post", { text: "" }, { optimistic: { Count: () => "" } });
+  // @ts-expect-error: no presence is listed
+  earlier.entity("match", "7").join(() => 0);
+}
+
+export function useRoom({ useView, useCall, usePresence }: Hooks<RoomApi>) {
+  useView("room", "7", "Page", { before: 1 }).value satisfies readonly string[] | undefined;
+  void (useCall("room", "7", "Post").call({ text: "" }) satisfies Promise<number>);
+  usePresence("room", undefined, { typing: true }).users.ada?.typing satisfies boolean | undefined;
+  // @ts-expect-error: missing parameters
+  useView("room", "7", "Page");
+  // @ts-expect-error: wrong field
+  void useCall("room", "7", "Post").call({ txt: "" });
 }

@@ -42,7 +42,7 @@ export class FakeSocket {
 
   ready(fields: object = {}) {
     this.onopen();
-    this.say("ready", { user: "ada", calls_max: 4, frame_len_max: 1_000, ...fields });
+    this.say("ready", { user: "ada", calls_max: 4, frame_len_max: 1_000, revision: 2, ...fields });
     return this;
   }
 }
@@ -74,11 +74,11 @@ export function replace(t: TestContext, object: object, key: string, value: unkn
   t.after(() => Reflect.set(object, key, original));
 }
 
-type Options = Partial<ConnectOptions> & { urls?: string[]; seed?: number };
+type Options = Partial<ConnectOptions> & { urls?: string[]; seed?: number; isUnused?: boolean };
 
 export function world(
   t: TestContext,
-  { token = () => "t", urls = ["http://a.test"], seed = 1 }: Options = {},
+  { token = () => "t", freshToken, urls = ["http://a.test"], seed = 1, isUnused = false }: Options = {},
 ) {
   const clock = new Clock();
   const sockets: FakeSocket[] = [];
@@ -107,12 +107,13 @@ export function world(
       sockets.push(this);
     }
   }
-  const app = connect(urls, { token, WebSocket });
+  const app = connect(urls, { token, freshToken, WebSocket });
+  if (!isUnused) app.user().catch(() => undefined);
   let taken = 0;
   /** Lets time pass until the client's next attempt. */
   async function attempt() {
     await clock.advance(0);
-    for (let step = 0; step < 200 && !sockets[taken]; step++) await clock.advance(50);
+    for (let step = 0; step < 1_400 && !sockets[taken]; step++) await clock.advance(50);
     return sockets[taken++] ?? assert.fail("the client makes no attempt");
   }
   const accept = async (fields?: object) => (await attempt()).ready(fields);

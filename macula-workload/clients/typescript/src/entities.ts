@@ -1,0 +1,228 @@
+import type { CallOptions, FollowOptions, Presence, Stop } from "./api.js";
+import type { Call } from "./calls.js";
+import { report } from "./errors.js";
+import { encode } from "./json.js";
+import type { Timer } from "./protocol.js";
+import type { Session } from "./session.js";
+import { type Follower, SharedView } from "./shared-view.js";
+import type { StreamTarget } from "./streams.js";
+
+type Change = (value: unknown, params: unknown) => unknown;
+
+export interface UntypedCallOptions extends CallOptions {
+  awaitViews?: boolean;
+  optimistic?: Record<string, Change | undefined>;
+}
+
+/**
+ * Call that waits for the views of its entity.
+ *
+ * - `open`: the call has no reply. A value of the gateway may or may not have its effect.
+ * - `replied`: the call has committed, and the views are being read again.
+ * - `read`: the last value of each view has its effect.
+ */
+interface AwaitedCall {
+  state: "open" | "replied" | "read";
+  /** Optimistic changes, by the routes of their views. */
+  readonly changes: Map<string, Change>;
+  call?: Call;
+  resolve?: () => void;
+  deadline?: Timer;
+}
+
+/** Entities with views or awaited calls in this client. */
+export class Entities {
+  private readonly used = new Map<string, UsedEntity>();
+
+  constructor(private readonly session: Session) {}
+
+  handle(kind: string, to: string) {
+    const key = JSON.stringify([kind, to]);
+    return {
+      call: (name: string, body: unknown, options?: UntypedCallOptions) =>
+        this.call(key, kind, { route: `entities/${kind}/${name}`, to }, body, options),
+      follow: (
+        name: string,
+        onValue: Follower["onValue"],
+        options: FollowOptions & { params?: unknown } = {},
+      ): Stop => {
+        const params = options.params == null ? undefined : encode(options.params, "params");
+        const follower = { onValue, options };
+        const view = this.entity(key).follow({ route: `views/${kind}/${name}`, to, params }, follower);
+        return () => view.remove(follower);
+      },
+      join: (onUsers: Follower["onValue"], options: FollowOptions = {}): Presence<unknown> => {
+        const follower = { onValue: onUsers, options };
+        const view = this.entity(key).follow({ route: `presence/${kind}`, to }, follower);
+        return {
+          set: (value) => view.setValue(follower, encode(value, "value")),
+          leave: () => view.remove(follower),
+        };
+      },
+    };
+  }
+
+  private call(
+    key: string,
+    kind: string,
+    target: StreamTarget,
+    body: unknown,
+    options: UntypedCallOptions = {},
+  ) {
+    return new Promise((resolve, reject) => {
+      if (!options.awaitViews && !options.optimistic) {
+        const onReply = (value: unknown) => {
+          this.used.get(key)?.noteCall();
+          resolve(value);
+        };
+        this.session.calls.begin(target, body, options, { resolve: onReply, reject });
+        return;
+      }
+
+      const changes = new Map<string, Change>();
+      for (const [name, change] of Object.entries(options.optimistic ?? {})) {
+        if (change) changes.set(`views/${kind}/${name}`, change);
+      }
+      const entity = this.entity(key);
+      const awaited = entity.addCall(changes);
+      const onFailure = (error: Error) => {
+        entity.removeCall(awaited);
+        reject(error);
+      };
+      try {
+        awaited.call = this.session.calls.begin({ ...target, await_views: true }, body, options, {
+          resolve: (value, isShown) => entity.onReply(awaited, isShown, () => resolve(value)),
+          reject: onFailure,
+        });
+        entity.settle();
+      } catch (error) {
+        onFailure(error as Error);
+      }
+    });
+  }
+
+  private entity(key: string): UsedEntity {
+    const entity: UsedEntity =
+      this.used.get(key) ??
+      new UsedEntity(this.session, () => {
+        if (this.used.get(key) === entity) this.used.delete(key);
+      });
+    this.used.set(key, entity);
+    return entity;
+  }
+}
+
+/**
+ * Views of one entity, and the calls that wait for them.
+ *
+ * A view with an optimistic change keeps its base, because a newer value might already have the real change, and would
+ * then show it twice. The base advances only at a moment at which it is known which calls the gateway's value has.
+ */
+class UsedEntity {
+  private readonly views = new Map<string, SharedView>();
+  private calls: AwaitedCall[] = [];
+
+  constructor(
+    private readonly session: Session,
+    private readonly onUnused: () => void,
+  ) {}
+
+  follow(target: StreamTarget, follower: Follower): SharedView {
+    const key = `${target.route} ${target.params ?? ""}`;
+    const view: SharedView =
+      this.views.get(key) ??
+      new SharedView(this.session.streams, target, {
+        answered: () => this.settle(),
+        ended: () => {
+          if (this.views.get(key) === view) this.views.delete(key);
+          this.settle();
+        },
+      });
+    this.views.set(key, view);
+    view.add(follower);
+    return view;
+  }
+
+  /** Notes the reply to a call that has not waited for the views. */
+  noteCall(): void {
+    for (const view of this.stateViews()) view.mayLag = true;
+  }
+
+  addCall(changes: Map<string, Change>): AwaitedCall {
+    const awaited: AwaitedCall = { state: "open", changes };
+    this.calls.push(awaited);
+    return awaited;
+  }
+
+  removeCall(awaited: AwaitedCall): void {
+    this.calls = this.calls.filter((other) => other !== awaited);
+    this.settle();
+  }
+
+  onReply(awaited: AwaitedCall, isShown: boolean, resolve: () => void): void {
+    awaited.state = "replied";
+    awaited.resolve = resolve;
+    // The call has committed, so it succeeds even if a view stays behind.
+    awaited.deadline = setTimeout(() => {
+      this.removeCall(awaited);
+      resolve();
+    }, awaited.call?.remainingMs() ?? 0);
+
+    // A gateway of release 0.3.0 does not wait for views, but a view that opens now has the call.
+    if (!isShown) for (const view of this.stateViews()) view.refresh();
+    this.settle(isShown);
+  }
+
+  /**
+   * Ends the calls that the views show, and draws the views.
+   *
+   * @param isInTurn True at a reply for which the gateway has held back the later calls of this socket.
+   */
+  settle(isInTurn = false): void {
+    if (this.stateViews().every((view) => view.isAnswered())) {
+      for (const awaited of this.calls) if (awaited.state === "replied") awaited.state = "read";
+    }
+
+    const isUncertain = (awaited: AwaitedCall) => {
+      if (awaited.state !== "open") return awaited.state === "replied";
+      return awaited.changes.size > 0 && (!isInTurn || this.mayHaveRunElsewhere(awaited.call));
+    };
+    const canAdvance = !this.calls.some(isUncertain);
+    const ended = canAdvance ? this.calls.filter((awaited) => awaited.state === "read") : [];
+    this.calls = this.calls.filter((awaited) => !ended.includes(awaited));
+
+    // All bases advance before any callback runs, because a callback may make the next call.
+    const views = [...this.views.values()];
+    for (const view of views) {
+      if (canAdvance || !this.calls.some(({ changes }) => changes.has(view.target.route))) view.advance();
+    }
+    for (const view of views) view.draw((base) => this.changed(view, base));
+
+    for (const { deadline, resolve } of ended) {
+      clearTimeout(deadline);
+      resolve?.();
+    }
+    if (this.views.size === 0 && this.calls.length === 0) this.onUnused();
+  }
+
+  private mayHaveRunElsewhere(call: Call | undefined): boolean {
+    return call?.socket !== undefined && (call.resent === true || call.socket !== this.session.socket);
+  }
+
+  private changed(view: SharedView, base: unknown): unknown {
+    let value = base;
+    for (const { changes } of this.calls) {
+      try {
+        value = changes.get(view.target.route)?.(value, view.params) ?? value;
+      } catch (error) {
+        report(error);
+      }
+    }
+    return value;
+  }
+
+  /** Returns the views that show the state, which a list of present users does not. */
+  private stateViews(): SharedView[] {
+    return [...this.views.values()].filter(({ target }) => target.route.startsWith("views/"));
+  }
+}

@@ -1,0 +1,126 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { failure, world } from "./world.js";
+
+const adding = (item: string) => ({ optimistic: { Log: (log: unknown) => [...(log as string[]), item] } });
+
+test("equal views share one stream until the last one stops (centrifugo#396)", async (t) => {
+  const { poll, accept, clock } = world(t);
+  const socket = await accept();
+  const seen: unknown[] = [];
+  const follow = (page: number) => poll.follow("Page", (value) => seen.push(value), { params: { page } });
+  const stops = [follow(1), follow(1)];
+  follow(2);
+  socket.say("value", { id: 1, value: "a" });
+  stops.push(follow(1));
+  await clock.advance(0);
+  assert.deepEqual(
+    [seen, socket.all("open").map(({ params }) => params)],
+    [
+      ["a", "a", "a"],
+      [{ page: 1 }, { page: 2 }],
+    ],
+  );
+
+  const ends = stops.map((stop) => (stop(), socket.all("end").length));
+  assert.deepEqual(ends, [0, 0, 1]);
+});
+
+test("a follower that begins after a call does not get the value before it", async (t) => {
+  const { poll, accept, clock } = world(t);
+  const socket = await accept();
+  poll.follow("Count", () => undefined);
+  socket.say("value", { id: 1, value: 0 });
+  const call = poll.call("Add");
+  socket.say("reply", { id: 2, value: null });
+  await call;
+
+  const seen: unknown[] = [];
+  for (let count = 0; count < 2; count++) poll.follow("Count", (value) => seen.push(value));
+  await clock.advance(0);
+  socket.say("value", { id: socket.last("open").id, value: 1 });
+  assert.deepEqual(seen, [1, 1]);
+});
+
+test("parameters wait for a gateway that knows them", async (t) => {
+  const { poll, accept, clock } = world(t);
+  const old = await accept({ revision: undefined });
+  const codes: string[] = [];
+  poll.follow("Page", () => undefined, { params: 2, onStale: ({ code }) => codes.push(code) });
+  await clock.advance(0);
+  old.onclose();
+  assert.deepEqual([codes, old.all("open"), (await accept()).last("open").params], [["unsupported"], [], 2]);
+});
+
+test("an optimistic change is replaced by the real one in one step", async (t) => {
+  const { poll, accept } = world(t);
+  const socket = await accept();
+  const seen: unknown[] = [];
+  poll.follow("Log", (log) => seen.push(String(log)));
+  socket.say("value", { id: 1, value: [] });
+
+  const calls = ["a", "b"].map((item) => poll.call("Add", item, adding(`${item}?`)));
+  assert.equal(socket.last("call").await_views, true);
+  for (const [id, value] of [
+    [2, ["x", "a"]],
+    [3, ["x", "a", "b"]],
+  ] as const) {
+    socket.say("value", { id: 1, value });
+    socket.say("reply", { id, value: null, shown: true });
+  }
+  await Promise.all(calls);
+  assert.deepEqual(seen, ["", "a?", "a?,b?", "x,a,b?", "x,a,b"]);
+});
+
+test("a failure takes its optimistic change back", async (t) => {
+  const { poll, accept } = world(t);
+  const socket = await accept();
+  const seen: unknown[] = [];
+  poll.follow("Log", (log) => seen.push(String(log)));
+  socket.say("value", { id: 1, value: [] });
+
+  assert.deepEqual(await failure(poll.call("Add", NaN, adding("never"))), ["invalid", false]);
+  const call = failure(poll.call("Add", "a", adding("a?")));
+  socket.say("value", { id: 1, value: ["x"] });
+  socket.refuse("forbidden", 2);
+  assert.deepEqual(
+    [await call, seen],
+    [
+      ["forbidden", false],
+      ["", "a?", "x"],
+    ],
+  );
+});
+
+test("a call succeeds at its time limit if a view stays behind", async (t) => {
+  const { poll, accept, clock } = world(t);
+  const socket = await accept();
+  poll.follow("Log", () => undefined);
+  socket.say("value", { id: 1, value: [] });
+
+  const resolvedAt = poll.call("Add", "a", { awaitViews: true }).then(() => clock.now);
+  socket.say("reply", { id: 2, value: null });
+  await clock.advance(11_000);
+  assert.equal(await resolvedAt, 10_000);
+});
+
+test("presence sends its latest value at a limited rate, and again on a new socket", async (t) => {
+  const { poll, accept, clock } = world(t);
+  const old = await accept();
+  const seen: unknown[] = [];
+  const presence = poll.join((users) => seen.push(users));
+  presence.set(0);
+  assert.deepEqual(old.all("set"), []);
+
+  old.say("value", { id: 1, value: { ada: null } });
+  for (let x = 1; x <= 100; x++) presence.set(x);
+  await clock.advance(1_000);
+  assert.deepEqual([seen, old.all("set").map(({ value }) => value)], [[{ ada: null }], [0, 100]]);
+
+  old.onclose();
+  const next = await accept();
+  const { id, route } = next.last("open");
+  next.say("value", { id, value: { ada: null } });
+  presence.leave();
+  assert.deepEqual([route, next.last("set").value, next.last("end").id], ["presence/poll", 100, id]);
+});

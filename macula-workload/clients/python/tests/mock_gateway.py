@@ -65,6 +65,7 @@ class Gateway:
         self.ready = {"user": "ada", "calls_max": 64, "frame_len_max": 4096}
         self.refusal: str | None = None
         self.tokens = 0
+        self.delay_s = 0
         self._peers: asyncio.Queue[Peer] = asyncio.Queue()
 
     async def token(self) -> str:
@@ -108,6 +109,10 @@ class Gateway:
 
     async def _serve(self, websocket: ServerConnection) -> None:
         peer = Peer(websocket, json.loads(await websocket.recv()))
+        with suppress(TimeoutError):
+            if self.delay_s:
+                await asyncio.wait_for(websocket.wait_closed(), self.delay_s)
+                return
         if self.refusal:
             await peer.refuse(self.refusal)
         else:

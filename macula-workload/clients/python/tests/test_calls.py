@@ -200,3 +200,19 @@ async def test_long_frame_gets_more_time_on_each_new_socket(
     await peer.expect("call", id=1)
     await peer.send("reply", id=1, value=1)
     assert await call == 1
+
+
+async def test_queued_call_fails_with_the_limits_and_does_not_leave_too_late(
+    gateway: Gateway,
+) -> None:
+    """centrifugal/centrifuge-js#23"""
+    gateway.ready["calls_max"] = 1
+    async with gateway.connect() as app:
+        peer = await gateway.accept()
+        first, second = (create_task(app.call(vote(at))) for at in range(2))
+        await peer.expect("call")
+        await asyncio.sleep(9.5)
+        await peer.send("reply", id=1, value=1)
+        assert await first == 1
+        assert "frame_rate_max" in (await fails("unavailable", second)).message
+        await peer.sync()

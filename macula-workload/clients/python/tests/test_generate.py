@@ -143,6 +143,12 @@ async def use(app: Client) -> None:
         assert_type(tree, api.Tree)
         tree["child"]  # type: ignore
     assert_type(await anext(app.follow(api.game_size("7"))), int)
+    assert_type(await anext(app.follow(api.game_page("7", {"suit": "Red"}))), int)
+    api.game_page("7", {"suit": "Blue"})  # type: ignore
+    async with app.join(api.presence_of_game("7")) as game:
+        assert_type((await anext(game))["ada"], int | None)
+        game.set(1)
+        game.set("1")  # type: ignore
     async with app.subscribe(api.news("news.acme")) as news:
         assert_type(await anext(news), str | Gap)
     await app.work(api.trim, plain)
@@ -173,6 +179,7 @@ def test_module_runs_and_wrong_values_fail_in_mypy(tmp_path: Path) -> None:
     bodies = {name: schema for name, (schema, _, _) in BODIES.items()}
     bodies |= dict.fromkeys(["import", "list", "2fa"], NULL)
     play = struct(body=ref("PlayInput"), value=ref("Result_of_uint32_or_Suit"))
+    maybe = {"type": ["integer", "null"]}
     schema = struct(
         entities=struct(game=struct(PlayCard=play, Look=struct(body=ref("UnitInput"), value=U32))),
         procedures=struct(**{name: struct(body=of, value=True) for name, of in bodies.items()}),
@@ -181,7 +188,11 @@ def test_module_runs_and_wrong_values_fail_in_mypy(tmp_path: Path) -> None:
             game=struct(
                 Look=struct(value={"anyOf": [ref("Tree"), NULL]}),
                 Size=struct(value={"type": ["integer", "null"]}),
+                Page=struct(body=ref("PlayInput"), value=U32),
             )
+        ),
+        presence=struct(
+            game=struct(body=maybe, value={"type": "object", "additionalProperties": maybe})
         ),
         topics=struct(**{"news.*": struct(value=TEXT)}),
         work=struct(trim=struct(body=TEXT, value=ref("Tree"))),

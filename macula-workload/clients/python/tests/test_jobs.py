@@ -58,7 +58,7 @@ async def test_items_precede_the_result_in_batches(gateway: Gateway, takes_outpu
                 cx.emit(refused)
         return job
 
-    gateway.ready["takes_output"] = takes_output
+    gateway.ready["revision"] = 2 if takes_output else 1
     async with gateway.connect() as app, working(app, peer := await gateway.accept(), handler):
         if takes_output:
             await peer.expect("emit", id=1, claim=1, items=["a", None, "b" * 3000])
@@ -93,7 +93,7 @@ async def test_thread_emits_until_it_is_cancelled(gateway: Gateway) -> None:
         cx.emit("late")
         loop.call_soon_threadsafe(was_cancelled.set_result, is_cancelled)
 
-    gateway.ready["takes_output"] = True
+    gateway.ready["revision"] = 2
     async with gateway.connect() as app, working(app, peer := await gateway.accept(), handler):
         await peer.expect("emit", items=["begun"])
         await peer.send("abort", id=1, claim=1)

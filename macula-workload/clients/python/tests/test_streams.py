@@ -5,9 +5,10 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from typing import Any
 
+import pytest
 from mock_gateway import Gateway, Peer, fails
 
-from macula_client import Call, Client, Gap, Topic, View
+from macula_client import Call, Client, Gap, MaculaError, Presence, Topic, View
 
 BALLOT = View[Any]("views/poll/Ballot", "acme/lunch")
 NEWS = Topic[int]("topics/news.*", "news.acme")
@@ -95,30 +96,85 @@ async def test_view_never_goes_back_in_a_move(gateway: Gateway, app: Client, pee
         assert await anext(view) == [3]
 
 
-async def test_only_a_stream_that_has_worked_outlasts_a_transient_error(
-    app: Client, peer: Peer
-) -> None:
-    async with aclosing(await follow(app, peer, [1])):
-        for id, code in enumerate(["unavailable", "overloaded", "unsupported"], 1):
-            await peer.refuse(code, id=id)
-            await peer.expect("open", id=id + 1)
-        other = ensure_future(anext(app.follow(BALLOT)))
-        await peer.refuse("unavailable", id=(await peer.expect("open"))["id"])
-        await fails("unavailable", other)
-
-
-async def test_stream_that_closes_each_socket_fails(
+async def test_only_its_program_or_a_rule_ends_a_view(
     gateway: Gateway, app: Client, peer: Peer
 ) -> None:
-    first = ensure_future(anext(app.follow(BALLOT)))
-    for _ in range(5):
+    """rocicorp/replicache#754 and supabase/realtime#1414"""
+    errors: list[MaculaError] = []
+    view = app.follow(BALLOT, on_stale=errors.append)
+    first = ensure_future(anext(view))
+    for _ in range(6):
         await peer.expect("open")
         peer = await gateway.cut(peer)
-    await peer.sync()
-    await fails("unavailable", first)
+    for code in ["unavailable", "unavailable", "overloaded", "failed"]:
+        await peer.refuse(code, id=(await peer.expect("open"))["id"])
+
+    id = (await peer.expect("open"))["id"]
+    await peer.send("stale", id=id, code="full", error="", may_have_run=False)
+    await peer.send("value", id=id, value=1)
+    assert await first == 1
+    await peer.refuse("forbidden", id=id)
+    await fails("forbidden", anext(view))
+    assert [error.code for error in errors] == ["unavailable", "overloaded", "failed", "full"]
 
 
-async def test_wrong_patch_fails_its_view(app: Client, peer: Peer) -> None:
-    view = await follow(app, peer, {})
-    await peer.send("patch", id=1, ops=[{"op": "remove", "path": "/a"}])
-    await fails("undecodable", anext(view))
+async def test_view_is_read_again_after_a_wrong_patch(app: Client, peer: Peer) -> None:
+    async with aclosing(await follow(app, peer, {})) as view:
+        await peer.send("patch", id=1, ops=[{"op": "remove", "path": "/a"}])
+        await peer.expect("end", id=1)
+        await peer.send("value", id=(await peer.expect("open"))["id"], value={"b": 1})
+        assert await anext(view) == {"b": 1}
+
+
+async def test_parameters_wait_for_a_gateway_that_knows_them(
+    gateway: Gateway, app: Client, peer: Peer
+) -> None:
+    errors: list[MaculaError] = []
+    page = View[int]("views/chat/Page", "a", {"before": 7})
+    async with aclosing(app.follow(page, on_stale=errors.append)) as view:
+        first = ensure_future(anext(view))
+        await peer.sync()
+        gateway.ready["revision"] = 2
+        peer = await gateway.cut(peer)
+        await peer.send(
+            "value", id=(await peer.expect("open", params={"before": 7}))["id"], value=1
+        )
+        assert (await first, errors[0].code) == (1, "unsupported")
+
+
+@pytest.mark.parametrize("is_shown", [True, False])
+async def test_call_can_wait_for_its_views(app: Client, peer: Peer, is_shown: bool) -> None:
+    async with aclosing(await follow(app, peer, [1])) as view:
+        call = create_task(app.call(Call[int]("entities/poll/Vote", BALLOT.to), await_views=True))
+        await peer.expect("call", id=2, await_views=True)
+        if is_shown:
+            await peer.send("value", id=1, value=[2])
+        await peer.send("reply", id=2, value=7, shown=is_shown)
+        if not is_shown:
+            await peer.expect("end", id=1)
+            await peer.expect("open", id=3)
+            assert not call.done()
+            await peer.send("value", id=3, value=[2])
+        assert (await call, await anext(view)) == (7, [2])
+
+
+async def test_presence_sends_its_latest_value_and_again_on_a_new_socket(
+    gateway: Gateway, app: Client, peer: Peer
+) -> None:
+    async def admit(peer: Peer) -> None:
+        id = (await peer.expect("open", route="presence/room", to="a"))["id"]
+        await peer.send("value", id=id, value={"ada": None})
+
+    admitted = create_task(admit(peer))
+    async with app.join(Presence[Any, int]("presence/room", "a")) as room:
+        await admitted
+        assert await anext(room) == {"ada": None}
+        for value in range(100):
+            room.set(value)
+        await peer.expect("set", id=1, value=0)
+        await peer.expect("set", id=1, value=99)
+
+        peer = await gateway.cut(peer)
+        await admit(peer)
+        await peer.expect("set", id=2, value=99)
+    await peer.expect("end", id=2)

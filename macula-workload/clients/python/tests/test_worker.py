@@ -164,3 +164,16 @@ async def test_idle_worker_leaves_a_paused_gateway(
         began, peer.answers_pings = now(), False
         await (await gateway.accept()).opened()
         assert now() - began < 10
+
+
+async def test_worker_announces_its_silence_and_reports_a_result_that_may_be_lost(
+    gateway: Gateway, app: Client, peer: Peer, caplog: pytest.LogCaptureFixture
+) -> None:
+    """python-websockets/websockets#703"""
+    task = create_task(app.work(QUEUE, lambda job, _: job, timeout=90))
+    await give(peer, await peer.opened(silence_ms=90_000), 1)
+    await peer.expect("result")
+    await gateway.cut(peer)
+    task.cancel()
+    await asyncio.wait([task])
+    assert "['job 1'] may run again" in caplog.text

@@ -13,6 +13,7 @@ use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 pub(crate) const SHARED: &str = "views/table/Shared";
 pub(crate) const OWN: &str = "views/table/Own";
+pub(crate) const PRESENCE: &str = "presence/table";
 
 pub(crate) struct LoadSocket(WebSocketStream<TcpStream>);
 

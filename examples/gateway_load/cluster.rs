@@ -12,6 +12,9 @@ use macula_core::identity::{Authority, Keypair, Validity, file};
 use macula_examples::until;
 use macula_workload::Node;
 
+/// Number of the kinds that each process hosts, with those of presence.
+const KINDS: usize = 4;
+
 pub(crate) struct LoadCluster {
     pub(crate) node: Node,
     pub(crate) gateways: [SocketAddr; 3],
@@ -45,7 +48,7 @@ impl LoadCluster {
             let Ok(status) = node.kv().operator().status(None).await else { return Ok(false) };
             let Ok(placed) = node.entities().placement().await else { return Ok(false) };
             let hosts = placed.kinds.iter().filter(|kind| kind.free == 0).flat_map(|it| &it.hosts);
-            let is_even = hosts.filter(|host| host.shards >= 42).count() == 3;
+            let is_even = hosts.filter(|host| host.shards >= 42).count() == 3 * KINDS;
             Ok(is_even && status.members.voters.len() == 3 && !status.members.is_changing)
         })
         .await?;
@@ -90,6 +93,10 @@ impl HostProcess {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id()))?;
         let kib = status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1);
         Ok(kib.context("a host has ended")?.parse::<f64>()? * 1_024.0)
+    }
+
+    pub(crate) fn kill(&mut self) -> Result<()> {
+        Ok(self.0.kill()?)
     }
 
     /// Sends SIGTERM, and waits for an orderly end.

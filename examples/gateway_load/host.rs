@@ -14,6 +14,8 @@ pub(crate) const TOPIC: &str = "load.board";
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Table {
     round: u32,
+    /// Number of the present users.
+    seated: u32,
 }
 
 #[derive(Serialize, Deserialize, JsonSchema)]
@@ -46,17 +48,35 @@ impl Table {
     pub(crate) async fn own(&self, user: String) -> Board {
         Board::new(self.round, &user)
     }
+
+    pub(crate) async fn seated(&self) -> u32 {
+        self.seated
+    }
+
+    #[request(private)]
+    async fn arrived(&mut self) {
+        self.seated += 1;
+    }
+
+    #[request(private)]
+    async fn departed(&mut self) {
+        self.seated -= 1;
+    }
 }
 
 /// Prints the addresses of the node and of its gateway, and serves until a signal.
 pub(crate) async fn run(folder: &Path) -> anyhow::Result<()> {
     let node = Node::open(folder).await?;
     node.spawn_entities(Table::entities()).await?;
+    macula_gateway::spawn_presence(&node).await?;
     let with_view = || Gateway::new().view(|_, _| Some(TableShared));
     let eager = with_view().limits(|limits| limits.view_interval = Duration::ZERO);
     let gateway = with_view()
         .view(|user, _| Some(TableOwn { user: user.id().into() }))
         .call::<Table, TablePlay>(|_, _| true)
+        .presence::<Table, u32>(|_, _| true)
+        .on_arrival(|_| TableArrived)
+        .on_departure(|_| TableDeparted)
         .topic::<Board>(TOPIC, |_, _| true)
         .limits(|limits| limits.frame_rate_max = 1_000_000);
     let router = gateway.router(&node, believe).await?;

@@ -9,6 +9,7 @@ mod drain;
 mod host;
 mod latency;
 mod memory;
+mod presence;
 mod updates;
 
 use std::path::PathBuf;
@@ -19,6 +20,7 @@ use clap::{Parser, ValueEnum, value_parser};
 use macula_core::clock::{Clock as _, TokioClock};
 
 use crate::cluster::LoadCluster;
+use crate::memory::IdleUse;
 
 const ROUND_TIMEOUT: Duration = Duration::from_mins(3);
 
@@ -50,6 +52,8 @@ enum LoadPart {
     Latency,
     MemoryShared,
     MemoryOwn,
+    MemoryPresence,
+    Departure,
     Drain,
 }
 
@@ -86,8 +90,10 @@ async fn measure(part: LoadPart, round: u32, options: &Options) -> Result<Figure
         LoadPart::Calls => calls::measure(&cluster, round, scale).await,
         LoadPart::Updates => updates::measure(&cluster, options.change_rate, scale).await,
         LoadPart::Latency => latency::measure(&cluster, scale).await,
-        LoadPart::MemoryShared => memory::measure(&cluster, true, scale).await,
-        LoadPart::MemoryOwn => memory::measure(&cluster, false, scale).await,
+        LoadPart::MemoryShared => memory::measure(&cluster, IdleUse::SharedView, scale).await,
+        LoadPart::MemoryOwn => memory::measure(&cluster, IdleUse::OwnView, scale).await,
+        LoadPart::MemoryPresence => memory::measure(&cluster, IdleUse::Presence, scale).await,
+        LoadPart::Departure => presence::measure(&mut cluster, round).await,
         LoadPart::Drain => drain::measure(&mut cluster, round, scale).await,
     }?;
     cluster.node.shutdown().await?;

@@ -5,7 +5,6 @@ mod rules;
 mod tabs;
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +13,10 @@ use std::sync::{LazyLock, Mutex};
 use macula_tests::examples::example;
 use serde_json::{Value, json};
 
-use super::{Folders, HANG_TIMEOUT, Polling, Running, http, macula, text};
+use super::{Folders, HANG_TIMEOUT, Polling, Running, free_address, http, macula, text};
+
+/// Number of the kinds that a server hosts, with those of presence.
+const KINDS: u64 = 6;
 
 static ARENA: LazyLock<PathBuf> = LazyLock::new(|| example("arena"));
 
@@ -24,13 +26,6 @@ fn arena_folders(name: &str) -> Folders {
     let folders = Folders::lasting(name, 2 * HANG_TIMEOUT);
     folders.init("realm", None);
     folders
-}
-
-/// Returns a free address on loopback. On Linux it has a host of its own, so that no other socket takes it during a restart.
-fn free_address() -> String {
-    static HOSTS: AtomicUsize = AtomicUsize::new(100);
-    let host = if cfg!(target_os = "linux") { HOSTS.fetch_add(1, Ordering::Relaxed) } else { 1 };
-    TcpListener::bind(format!("127.0.0.{host}:0")).unwrap().local_addr().unwrap().to_string()
 }
 
 #[track_caller]
@@ -240,7 +235,7 @@ impl<'a> ArenaServers<'a> {
                     .flat_map(|kind| kind["hosts"].as_array().unwrap());
                 let even = shares
                     .filter(|host| host["shards"].as_u64().unwrap().abs_diff(128 / count) <= 1);
-                (u64::try_from(even.count()) == Ok(3 * count)).then_some(())
+                (u64::try_from(even.count()) == Ok(KINDS * count)).then_some(())
             });
         }
     }

@@ -218,6 +218,19 @@ fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
     ben.click("#again");
     ada.front().until("hand.children.length === 8 && other.textContent === '<b>ben0'");
 
+    // A player who has gone is shown as such, and is not offered in the lobby.
+    ben.front().command("url", &json!({ "url": "about:blank" }));
+    ada.front().until("message.innerText.startsWith('<b>ben has gone')");
+    let cy = ArenaTab::sign_in(&browser, &frontends, &url, "cy");
+    cy.click("#join");
+    ada.click("#resign");
+    ada.click("#leave");
+    ada.front().until("join.innerText === 'Play cy'");
+    let joins = cy.front().run("return sent.filter((frame) => frame.type === 'call').length");
+    assert!(joins.as_u64() <= Some(2), "the page sends heartbeats: {joins} calls");
+    browser.command("url", &json!({ "url": "about:blank" }));
+    ada.front().until("join.innerText === 'Find an opponent'");
+
     servers.start("b", "1");
     servers.balanced(2);
     let console =

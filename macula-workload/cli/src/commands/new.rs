@@ -69,6 +69,35 @@ const WEB: ProjectTemplate = ProjectTemplate {
     dependencies: include_str!("../../templates/web/dependencies.toml"),
 };
 
+const REACT: ProjectTemplate = ProjectTemplate {
+    files: &[
+        ("Cargo.toml", MANIFEST),
+        ("README.md", include_str!("../../templates/react/README.md")),
+        (".gitignore", GITIGNORE),
+        ("src/lib.rs", include_str!("../../templates/react/lib.rs")),
+        ("src/main.rs", include_str!("../../templates/web/main.rs")),
+        ("tests/mesh.rs", include_str!("../../templates/web/mesh.rs")),
+        ("web/.gitignore", include_str!("../../templates/react/web/gitignore")),
+        ("web/package.json", include_str!("../../templates/react/web/package.json")),
+        ("web/setup.js", include_str!("../../templates/react/web/setup.js")),
+        ("web/tsconfig.json", include_str!("../../templates/react/web/tsconfig.json")),
+        ("web/vite.config.ts", include_str!("../../templates/react/web/vite.config.ts")),
+        ("web/index.html", include_str!("../../templates/react/web/index.html")),
+        ("web/src/api.d.ts", include_str!("../../templates/react/web/src/api.d.ts")),
+        ("web/src/App.tsx", include_str!("../../templates/react/web/src/App.tsx")),
+        ("web/src/macula.ts", include_str!("../../templates/react/web/src/macula.ts")),
+        ("web/src/main.tsx", include_str!("../../templates/react/web/src/main.tsx")),
+        ("web/src/style.css", include_str!("../../templates/react/web/src/style.css")),
+    ],
+    purposes: &[
+        ("src/lib.rs", "the program: an entity, a job and their gateway"),
+        ("src/main.rs", "serves the gateway at http://127.0.0.1:8080"),
+        ("web", "the page: start it there with `npm run setup` and `npm run dev`"),
+        ("tests/mesh.rs", "tests the entity on three nodes in one process"),
+    ],
+    dependencies: include_str!("../../templates/react/dependencies.toml"),
+};
+
 /// Names of crates that the project uses, names of cargo's own folders, and the keywords of Rust.
 const RESERVED: &str = "alloc core macula_workload serde std test tokio tracing \
     build deps examples incremental \
@@ -84,6 +113,9 @@ pub(super) struct NewArgs {
     /// Create a program for browsers instead: an entity, a gateway and a page.
     #[arg(long)]
     web: bool,
+    /// With --web, write the page with React, TypeScript and Vite.
+    #[arg(long, requires = "web")]
+    react: bool,
     /// Use the library of this checkout of Macula. Default: the checkout, the commit or the published version from which
     /// this command was built.
     #[arg(long, value_name = "CHECKOUT")]
@@ -103,7 +135,11 @@ pub(super) struct NewArgs {
 }
 
 pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
-    let template = if args.web { &WEB } else { &PLAIN };
+    let template = match args {
+        NewArgs { react: true, .. } => &REACT,
+        NewArgs { web: true, .. } => &WEB,
+        _ => &PLAIN,
+    };
     let name = project_name(&args.folder, template).map_err(CommandFailure::Usage)?;
     let source = match (&args.path, &args.git) {
         (Some(checkout), _) => LibrarySource::checkout(checkout),

@@ -54,12 +54,16 @@ fn load_example_measures_all_parts_and_drains_without_failed_call() {
         let lines = printed.lines().filter(|line| line.starts_with(name));
         lines.map(|line| line.split(['[', ']']).nth(1).unwrap().parse().unwrap()).collect()
     };
-    for (name, count) in
-        [("calls", 5), ("updates", 3), ("latency", 4), ("drain, 100 clients, calls", 1)]
-    {
+    for (name, count) in [
+        ("calls", 5),
+        ("updates", 3),
+        ("latency", 4),
+        ("departure", 2),
+        ("drain, 100 clients, calls", 1),
+    ] {
         assert_eq!(figures(name).iter().filter(|it| **it > 0.0).count(), count, "{printed}");
     }
-    assert_eq!(figures("memory").len(), 4, "{printed}");
+    assert_eq!(figures("memory").len(), 6, "{printed}");
     assert_eq!(figures("drain, 100 clients, failed calls"), [0.0]);
     assert_eq!(std::fs::read_dir(&folders.path).unwrap().count(), 0, "files are left");
 }

@@ -5,9 +5,10 @@ mod polling;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{BufRead as _, BufReader};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, Output, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
@@ -326,4 +327,12 @@ pub(crate) fn assert_echo(output: &Output, by: &Running, request: &Value) {
 pub(crate) fn coverage_variable() -> Option<(&'static str, std::ffi::OsString)> {
     const NAME: &str = "LLVM_PROFILE_FILE";
     std::env::var_os(NAME).map(|pattern| (NAME, pattern))
+}
+
+/// Returns a free address on loopback. On Linux it has a host of its own, so that no other socket takes it during a restart.
+pub(crate) fn free_address() -> String {
+    static HOSTS: AtomicUsize = AtomicUsize::new(100);
+    let host = if cfg!(target_os = "linux") { HOSTS.fetch_add(1, Ordering::Relaxed) } else { 1 };
+    let listener = TcpListener::bind(format!("127.0.0.{host}:0")).unwrap();
+    listener.local_addr().unwrap().to_string()
 }

@@ -53,6 +53,7 @@ mod pause;
 mod project;
 mod prometheus;
 mod proxy;
+mod react;
 mod rebuild;
 mod recover;
 mod relay;
@@ -75,8 +76,8 @@ mod volumes;
 
 use harness::{
     Folders, HANG_TIMEOUT, LINES_MAX, Polling, Running, WAIT_TIMEOUT, assert_echo, copy_macula,
-    coverage_variable, lines_of, macula, run, run_json, start_watchdog, text, this_test, until,
-    until_done, until_failed, wait_for_line,
+    coverage_variable, free_address, lines_of, macula, run, run_json, start_watchdog, text,
+    this_test, until, until_done, until_failed, wait_for_line,
 };
 use new::library::{Wall, gateway, host, serve};
 use project::library::start;

@@ -11,6 +11,7 @@ use super::program::{ITEMS, List, TestSite, gateway};
 #[global_allocator]
 pub(super) static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
+const USERS: usize = 10;
 const SOCKETS: usize = 100;
 
 /// Runs a test in a process of its own, whose allocator and log no other test uses. Returns false in that process.
@@ -43,10 +44,16 @@ async fn idle_socket_with_a_view_and_presence_takes_at_most_16_kb() {
         assert_has!(client.open("presence/list", "a").await, {"type": "value"});
         client.socket.into_inner()
     };
-    let mut streams = vec![connect(0).await];
-    let region = Region::new(ALLOCATOR);
-    for user in 1..=SOCKETS {
+
+    // This process is also the host and the voter, whose log grows with each arrival. So the users arrive first.
+    let mut streams = Vec::new();
+    for user in 0..USERS {
         streams.push(connect(user).await);
+    }
+
+    let region = Region::new(ALLOCATOR);
+    for socket in 0..SOCKETS {
+        streams.push(connect(socket % USERS).await);
     }
     let change = region.change();
     let len = (change.bytes_allocated - change.bytes_deallocated) / SOCKETS;

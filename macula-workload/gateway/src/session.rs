@@ -367,7 +367,7 @@ impl SocketSession {
         self.apply_outputs();
     }
 
-    /// Counts the socket for its user. The sockets that it replaces end first, because they count against the same limit.
+    /// Counts the socket for its user. The sockets that it replaces are ended also if it is refused, so that a retry fits.
     fn admit(&mut self, user: &User) -> ClientResult<()> {
         if let Some(greeting) = self.machine.greeting() {
             let (entry, evicted) = self.shared.sockets.insert(user, greeting);
@@ -401,6 +401,9 @@ impl SocketSession {
                         self.streams.open(&self.shared, &user, revision, id, frame)
                     {
                         self.send_on_stream(id, GatewayFrame::Error(failure));
+                    }
+                    if let (Some(_), Some(entry)) = (self.streams.worker(id), &self.entry) {
+                        entry.keep_beside_successor();
                     }
                     self.polls_again = true;
                 }

@@ -88,7 +88,7 @@ impl UserSockets {
 }
 
 impl SocketEntry {
-    /// Keeps the socket beside its successor. A client that moves still finishes procedures and jobs on its old socket.
+    /// Keeps the socket beside its successor. A client that moves finishes its procedures there, and a worker its jobs.
     pub(crate) fn keep_beside_successor(&self) {
         let users = &mut self.sockets.0.lock().users;
         let mut own = users.get_mut(self.user.id()).into_iter().flatten();

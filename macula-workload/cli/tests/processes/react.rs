@@ -219,6 +219,7 @@ fn react_page_uses_all_hooks_through_reload_dead_link_kill_and_deploy() {
 
     ada.front().run("type('hm')");
     ben.front().until("present.innerText === '2 here, 1 typing'");
+    browser.run("wasAlone = false");
     ada.post("first");
     assert_posted("first");
     assert_eq!(ada.front().run("return sockets.length"), 1);
@@ -250,6 +251,8 @@ fn react_page_uses_all_hooks_through_reload_dead_link_kill_and_deploy() {
         servers.restart(name, "new");
         assert_posted(name);
     }
+
+    assert_eq!(ben.front().run("return wasAlone"), false, "Ada has departed meanwhile");
 
     ada.front().run("summarize.click()");
     browser.until("summary.innerText === 'The newest of 7 says: c'");

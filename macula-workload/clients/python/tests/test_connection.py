@@ -139,6 +139,16 @@ async def test_no_token_function_or_callback_stops_the_reconnects(gateway: Gatew
     assert statuses == [("ready", None), lost, *refusals, ("ready", None), ("closed", None)]
 
 
+async def test_callback_may_be_async(gateway: Gateway) -> None:
+    statuses: asyncio.Queue[str] = asyncio.Queue()
+
+    async def on_status(status: str, _: MaculaError | None) -> None:
+        await statuses.put(status)
+
+    async with connect(gateway.url, token=lambda: "t", on_status=on_status):
+        assert await asyncio.wait_for(statuses.get(), 1) == "ready"
+
+
 async def test_time_limit_of_the_handshake_grows(gateway: Gateway) -> None:
     """sockjs/sockjs-client#125"""
     gateway.delay_s = 12

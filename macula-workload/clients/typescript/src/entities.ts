@@ -24,7 +24,9 @@ export interface UntypedCallOptions extends CallOptions {
 interface AwaitedCall {
   state: "open" | "replied" | "read";
   /** Optimistic changes, by the routes of their views. */
-  readonly changes: Map<string, Change>;
+  readonly changesByRoute: Map<string, Change>;
+  /** Those that apply. A view whose first value comes later gets none, because that value may already have the effect. */
+  readonly changes: Map<SharedView, Change>;
   call?: Call;
   resolve?: () => void;
   deadline?: Timer;
@@ -148,8 +150,19 @@ class UsedEntity {
     for (const view of this.stateViews()) view.mayLag = true;
   }
 
-  addCall(changes: Map<string, Change>): AwaitedCall {
-    const awaited: AwaitedCall = { state: "open", changes };
+  addCall(changesByRoute: Map<string, Change>): AwaitedCall {
+    const changes = new Map<SharedView, Change>();
+    for (const view of this.views.values()) {
+      const { route } = view.target;
+      const change = changesByRoute.get(route);
+      // No change may show before that of an earlier call.
+      const lacksEarlier = this.calls.some(
+        (call) => call.changesByRoute.has(route) && !call.changes.has(view),
+      );
+      if (change && view.hasBase() && !lacksEarlier) changes.set(view, change);
+    }
+
+    const awaited: AwaitedCall = { state: "open", changesByRoute, changes };
     this.calls.push(awaited);
     return awaited;
   }
@@ -162,11 +175,8 @@ class UsedEntity {
   onReply(awaited: AwaitedCall, isShown: boolean, resolve: () => void): void {
     awaited.state = "replied";
     awaited.resolve = resolve;
-    // The call has committed, so it succeeds even if a view stays behind.
-    awaited.deadline = setTimeout(() => {
-      this.removeCall(awaited);
-      resolve();
-    }, awaited.call?.remainingMs() ?? 0);
+    // The call has committed, so it succeeds even if a view stays behind. Its change stays until that view responds.
+    awaited.deadline = setTimeout(resolve, awaited.call?.remainingMs() ?? 0);
 
     // A gateway of release 0.3.0 does not wait for views, but a view that opens now has the call.
     if (!isShown) for (const view of this.stateViews()) view.refresh();
@@ -194,7 +204,7 @@ class UsedEntity {
     // All bases advance before any callback runs, because a callback may make the next call.
     const views = [...this.views.values()];
     for (const view of views) {
-      if (canAdvance || !this.calls.some(({ changes }) => changes.has(view.target.route))) view.advance();
+      if (canAdvance || !this.calls.some(({ changes }) => changes.has(view))) view.advance();
     }
     for (const view of views) view.draw((base) => this.changed(view, base));
 
@@ -213,7 +223,7 @@ class UsedEntity {
     let value = base;
     for (const { changes } of this.calls) {
       try {
-        value = changes.get(view.target.route)?.(value, view.params) ?? value;
+        value = changes.get(view)?.(value, view.params) ?? value;
       } catch (error) {
         report(error);
       }

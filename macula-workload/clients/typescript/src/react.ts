@@ -1,6 +1,6 @@
 // Hooks for React. The rest of the package does not import this module.
-import { useCallback, useEffect, useMemo, useState, useSyncExternalStore } from "react";
-import type { Client, EntityCallOptions, Presence, Status, Stop } from "./api.js";
+import { useEffect, useMemo, useSyncExternalStore } from "react";
+import type { Client, EntityCallOptions, Status, Stop } from "./api.js";
 import type { MaculaError } from "./errors.js";
 import type { Timer } from "./protocol.js";
 import type { At, Body, CallArguments, Immutable, Names, OfKind, Snapshot, Value } from "./types.js";
@@ -87,6 +87,7 @@ type ParamsArguments<Params> = [Params] extends [never]
 type Source<State> = (update: (change: Partial<State>) => void) => Stop;
 
 const NO_VIEW: ViewState<unknown> = { value: undefined, error: undefined };
+const NO_CALLS = { pending: 0, error: undefined as MaculaError | undefined };
 const NO_USERS: PresenceState<unknown> = { users: {}, error: undefined };
 const NO_OUTPUT: OutputState<unknown> = { items: [], hasGap: false, hasEnded: false, error: undefined };
 const NO_STATUS: StatusState = { status: "connecting", error: undefined, user: undefined };
@@ -117,44 +118,78 @@ function useView(app: Client, kind: string, id: string | undefined, name: string
 }
 
 function useCall(app: Client, kind: string, id: string, name: string) {
-  const [pending, setPending] = useState(0);
-  const [error, setError] = useState<MaculaError>();
+  // The calls of an earlier entity go on, and change only their own state.
+  const calls = useMemo(() => {
+    let state = NO_CALLS;
+    const listeners = new Set<() => void>();
+    const update = (change: Partial<typeof state>) => {
+      state = { ...state, ...change };
+      for (const listener of listeners) listener();
+    };
 
-  // The listener keeps the client connected, and lets it close its socket after the last component.
-  useEffect(() => app.onStatus(() => undefined), [app]);
-
-  const call = useCallback(
-    (body?: unknown, options?: EntityCallOptions<never>) => {
-      setPending((count) => count + 1);
-      setError(undefined);
+    const call = (body?: unknown, options?: EntityCallOptions<never>) => {
+      update({ pending: state.pending + 1, error: undefined });
       const reply = app.entity(kind, id).call(name, body, { awaitViews: true, ...options });
-      void reply
-        .catch((error: unknown) => setError(error as MaculaError))
-        .then(() => setPending((count) => count - 1));
+      void reply.then(
+        () => update({ pending: state.pending - 1 }),
+        (error: unknown) => update({ pending: state.pending - 1, error: error as MaculaError }),
+      );
       return reply;
-    },
-    [app, kind, id, name],
-  );
-  return { call, isPending: pending > 0, error };
+    };
+
+    const subscribe = (onChange: () => void) => {
+      listeners.add(onChange);
+      // A listener keeps the client connected, and lets it close its socket after the last component.
+      const stop = app.onStatus(() => undefined);
+      return () => {
+        listeners.delete(onChange);
+        stop();
+      };
+    };
+    return { call, subscribe, get: () => state };
+  }, [app, kind, id, name]);
+
+  const { pending, error } = useSyncExternalStore(calls.subscribe, calls.get, () => NO_CALLS);
+  return { call: calls.call, isPending: pending > 0, error };
 }
 
 function usePresence(app: Client, kind: string, id: string | undefined, value: unknown) {
   // The value and the stream change independently, and each needs the other.
-  const current = useMemo<{ value?: unknown; presence?: Presence<unknown> | undefined }>(() => ({}), []);
+  const current = useMemo<{ value?: unknown; send?: () => void }>(() => ({}), []);
   useEffect(() => {
     current.value = value;
-    current.presence?.set(value);
+    current.send?.();
   }, [current, keyOf(value)]);
 
   return useSource(NO_USERS, [app, kind, id], (update) => {
     if (id === undefined) return () => undefined;
+
+    // The next value removes the refusal of an earlier one.
+    let isRefused = false;
+    const onStale = (error: MaculaError) => {
+      isRefused = error.code === "invalid";
+      update({ error });
+    };
     const presence = app.entity(kind, id).join((users) => update({ users, error: undefined }), {
-      onStale: (error) => update({ error }),
+      onStale,
       onError: (error) => update({ ...NO_USERS, error }),
     });
-    presence.set(current.value);
-    current.presence = presence;
-    return presence.leave;
+
+    current.send = () => {
+      if (isRefused) update({ error: undefined });
+      isRefused = false;
+      try {
+        presence.set(current.value);
+      } catch (error) {
+        // An exception in an effect would unmount the whole page.
+        onStale(error as MaculaError);
+      }
+    };
+    current.send();
+    return () => {
+      delete current.send;
+      presence.leave();
+    };
   });
 }
 

@@ -87,11 +87,12 @@ export class Session {
     return renewal;
   }
 
-  /** Closes the socket soon, unless the program uses it again. A hot reload leaves the old client without users. */
+  /** Closes the socket soon, unless a stream or a listener begins. A hot reload leaves the old client without users. */
   release(): void {
     clearTimeout(this.linger);
-    if (!this.stopWatching || this.listeners.size > 0 || !this.streams.isEmpty()) return;
+    if (!this.stopWatching || this.isObserved()) return;
     this.linger = setTimeout(() => {
+      if (this.isObserved()) return;
       const isBusy = !this.calls.isEmpty() || this.waiting.length + this.awaitingAttempt.length > 0;
       if (isBusy) return this.release();
       this.disconnect();
@@ -119,10 +120,16 @@ export class Session {
     this.setStatus("closed");
   }
 
+  private isObserved(): boolean {
+    return this.listeners.size > 0 || !this.streams.isEmpty();
+  }
+
   private use(): void {
-    clearTimeout(this.linger);
     if (this.stopWatching || this.status === "closed") return;
-    this.stopWatching = watchWakes(() => this.onWake());
+    this.stopWatching = watchWakes(
+      () => this.onWake(),
+      () => this.onFreeze(),
+    );
     this.connect();
   }
 
@@ -170,6 +177,12 @@ export class Session {
     const now = performance.now();
     const isAttemptRecent = now - (this.attempt?.dialedAt ?? now) < HANDSHAKE_TIMEOUT_MIN_MS;
     if (!this.attempt || !isAttemptRecent) this.connect();
+  }
+
+  /** Closes the sockets, with which the user would stay present. The timer of the next attempt stands still too. */
+  private onFreeze(): void {
+    const error = new MaculaError("unavailable", "the browser has frozen this page");
+    for (const socket of [this.socket, this.attempt, ...this.retired]) socket?.fail(error);
   }
 
   private connectAfter(delayMs: number): void {

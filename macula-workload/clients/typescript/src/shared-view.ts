@@ -78,14 +78,20 @@ export class SharedView {
   remove(follower: Follower): void {
     if (!this.followers.delete(follower)) return;
     if (this.followers.size === 0) return this.end();
-    if (this.values.delete(follower)) this.stream.setValue([...this.values.values()].at(-1) ?? "null");
+    this.removeValue(follower);
   }
 
+  /** Sets the value of presence. A follower without a value leaves that of the others. */
   setValue(follower: Follower, json: string): void {
     if (!this.followers.has(follower)) return;
+    if (json === "null") return this.removeValue(follower);
     this.values.delete(follower);
     this.values.set(follower, json);
     this.stream.setValue(json);
+  }
+
+  hasBase(): boolean {
+    return this.base !== NONE;
   }
 
   /** Opens the stream again, which makes the gateway read the entity. */
@@ -111,6 +117,10 @@ export class SharedView {
     for (const follower of [...this.followers.keys()]) this.deliver(follower);
   }
 
+  private removeValue(follower: Follower): void {
+    if (this.values.delete(follower)) this.stream.setValue([...this.values.values()].at(-1) ?? "null");
+  }
+
   private deliver(follower: Follower): void {
     const last = this.followers.get(follower);
     // An earlier callback may have stopped this follower.
@@ -121,6 +131,9 @@ export class SharedView {
   }
 
   private onStale(error: MaculaError): void {
+    // A refused value of presence leaves the list up to date.
+    if (error.code === "invalid") return this.tell("onStale", "has refused a value", error);
+
     this.staleError = error;
     // The next value tells each follower of the recovery, even if it equals the last one.
     for (const follower of this.followers.keys()) this.followers.set(follower, NONE);

@@ -127,6 +127,13 @@ export class Socket {
     this.wire?.terminate?.();
   }
 
+  /** Closes the socket, and reports that as its loss. */
+  fail(error: MaculaError): void {
+    if (this.closed) return;
+    this.close();
+    this.events.closed(error);
+  }
+
   private async open(): Promise<void> {
     const { session, serial, tokens, needsFreshToken } = this.attempt;
     this.url = this.attempt.url();
@@ -252,12 +259,6 @@ export class Socket {
 
   private lose(reason: string): void {
     this.fail(new MaculaError("unavailable", `no connection to ${this.url}: ${reason}`));
-  }
-
-  private fail(error: MaculaError): void {
-    if (this.closed) return;
-    this.close();
-    this.events.closed(error);
   }
 }
 

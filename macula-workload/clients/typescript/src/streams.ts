@@ -196,7 +196,8 @@ export class Stream {
   }
 
   private markStale(error: MaculaError): void {
-    if (error.code === this.staleCode) return;
+    // Each refusal of a value is about another value.
+    if (error.code === this.staleCode && error.code !== "invalid") return;
     this.staleCode = error.code;
     if (this.options.onStale) notify(this.options.onStale, error);
     else reportStream(this.target, "is interrupted", error);

@@ -9,8 +9,13 @@ interface Page extends Partial<EventTarget> {
   navigator?: { connection?: EventTarget };
 }
 
-/** Calls back when the device may have slept or changed its network. Its socket can then be dead without a notice. */
-export function watchWakes(onWake: () => void): Stop {
+/**
+ * Tells of the events around a sleep.
+ *
+ * @param onWake The device may have slept or changed its network. Its socket can then be dead without a notice.
+ * @param onFreeze The browser stops this page, as it does behind its button "Back". Chromium leaves the socket open.
+ */
+export function watchWakes(onWake: () => void, onFreeze: () => void): Stop {
   const page = globalThis as Page;
   const onEvent = () => {
     if (!page.document?.hidden) onWake();
@@ -19,6 +24,8 @@ export function watchWakes(onWake: () => void): Stop {
     { target: page, type: "online", listener: onWake },
     { target: page, type: "pageshow", listener: onEvent },
     { target: page.document, type: "visibilitychange", listener: onEvent },
+    { target: page.document, type: "freeze", listener: onFreeze },
+    { target: page.document, type: "resume", listener: onWake },
     { target: page.navigator?.connection, type: "change", listener: onWake },
   ];
   for (const { target, type, listener } of sources) target?.addEventListener?.(type, listener);

@@ -95,13 +95,62 @@ test("a failure takes its optimistic change back", async (t) => {
 test("a call succeeds at its time limit if a view stays behind", async (t) => {
   const { poll, accept, clock } = world(t);
   const socket = await accept();
-  poll.follow("Log", () => undefined);
+  const seen: unknown[] = [];
+  poll.follow("Log", (log) => seen.push(String(log)));
   socket.say("value", { id: 1, value: [] });
 
-  const resolvedAt = poll.call("Add", "a", { awaitViews: true }).then(() => clock.now);
+  const resolvedAt = poll.call("Add", "a", adding("a?")).then(() => clock.now);
   socket.say("reply", { id: 2, value: null });
   await clock.advance(11_000);
   assert.equal(await resolvedAt, 10_000);
+
+  socket.say("value", { id: socket.last("open").id, value: ["a"] });
+  assert.deepEqual(seen, ["", "a?", "a"]);
+});
+
+test("a view that opens during an optimistic call shows the values of the gateway at once", async (t) => {
+  const { poll, accept } = world(t);
+  const socket = await accept();
+  poll.follow("Log", () => undefined);
+  socket.say("value", { id: 1, value: [] });
+  const call = poll.call("Add", "a", adding("a?"));
+
+  const seen: unknown[] = [];
+  poll.follow("Log", (log) => seen.push(String(log)), { params: 2 });
+  socket.say("value", { id: 3, value: ["x", "a"] });
+  assert.deepEqual(seen, ["x,a"]);
+  socket.say("reply", { id: 2, value: null, shown: true });
+  await call;
+});
+
+test("a member without a value leaves that of another one", async (t) => {
+  const { poll, accept, clock } = world(t);
+  const socket = await accept();
+  const own = poll.join(() => undefined);
+  socket.say("value", { id: 1, value: { ada: null } });
+  own.set("Ada");
+  poll.join(() => undefined).set(undefined);
+  await clock.advance(1_000);
+  assert.equal(socket.last("set").value, "Ada");
+
+  own.set(null);
+  await clock.advance(1_000);
+  assert.equal(socket.last("set").value, null);
+});
+
+test("a refused value of presence is reported each time, and holds up no list", async (t) => {
+  const { poll, accept, clock } = world(t);
+  const socket = await accept();
+  const seen: unknown[] = [];
+  poll.join(() => undefined, { onStale: ({ code }) => seen.push(code) });
+  socket.say("value", { id: 1, value: { ada: null } });
+  const refusal = { id: 1, code: "invalid", error: "too long", may_have_run: false };
+  socket.say("stale", refusal);
+  socket.say("stale", refusal);
+
+  poll.join((users) => seen.push(users));
+  await clock.advance(0);
+  assert.deepEqual(seen, ["invalid", "invalid", { ada: null }]);
 });
 
 test("presence sends its latest value at a limited rate, and again on a new socket", async (t) => {

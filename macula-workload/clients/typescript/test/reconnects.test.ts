@@ -24,7 +24,11 @@ test("a client closes its socket after its last stream, and returns at the next 
   await clock.advance(6_000);
   assert.equal(old.closed, false);
 
+  // The cleanup of a component may still save a draft.
   stop();
+  const saved = poll.call("Vote");
+  old.say("reply", { id: old.last("call").id, value: 0 });
+  await saved;
   await clock.advance(6_000);
   assert.deepEqual([old.closed, clock.timers.size], [true, 0]);
   const call = poll.call("Vote");
@@ -101,6 +105,18 @@ for (const sign of ["clock", "online", "visibilitychange"]) {
     assert.ok(dead.all("ping").length === 1 && next.createdAt < 9_000, `${next.createdAt} ms`);
   });
 }
+
+test("a frozen page has no socket (y-websocket#165)", async (t) => {
+  const page = new EventTarget();
+  replace(t, globalThis, "document", page);
+  const { accept } = world(t);
+  const before = await accept();
+
+  page.dispatchEvent(new Event("freeze"));
+  assert.equal(before.closed, true);
+  page.dispatchEvent(new Event("resume"));
+  assert.notEqual(await accept(), before);
+});
 
 test("a new token counts at once, on the same socket (graphql-ws#105)", async (t) => {
   let token = "old";

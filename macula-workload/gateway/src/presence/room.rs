@@ -242,10 +242,25 @@ impl RoomReporter {
                     }
                     failures += 1;
                     let delay = exponential_delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, failures);
-                    tokio::time::sleep(delay).await;
+                    drop(tokio::time::timeout(delay, self.wait_for_new_leaving()).await);
                 }
             }
         }
+    }
+
+    /// Ends the delay after a failure, so that refused arrivals and values hold up no departure.
+    async fn wait_for_new_leaving(&mut self) {
+        let has_failed_to_leave = !self.leaving().is_empty();
+        while has_failed_to_leave || self.leaving().is_empty() {
+            self.room.changed.notified().await;
+        }
+    }
+
+    /// Returns the next users whom the roster may have, and who are no longer connected.
+    fn leaving(&self) -> Vec<String> {
+        let users = self.room.users.lock();
+        let gone = self.listed.iter().filter(|user| !users.contains_key(*user));
+        gone.take(BATCH_USERS_MAX).cloned().collect()
     }
 
     async fn wait_for_change(&mut self, lease: &mut watch::Receiver<LeaseNumber>) {
@@ -285,11 +300,7 @@ impl RoomReporter {
     }
 
     async fn report_leaving(&mut self, gateway: u64) -> Result<bool, entity::Error> {
-        let leaving: Vec<_> = {
-            let users = self.room.users.lock();
-            let gone = self.listed.iter().filter(|user| !users.contains_key(*user));
-            gone.take(BATCH_USERS_MAX).cloned().collect()
-        };
+        let leaving = self.leaving();
         if leaving.is_empty() {
             return Ok(false);
         }

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::client::{SESSION, TestClient};
-use super::program::{ADD, ITEMS, SIGN_OUTS, TestSite, gateway, simulate};
-use super::{SECOND, assert_error, assert_has};
+use super::program::{ADD, Chore, ITEMS, SIGN_OUTS, TestSite, WORK, gateway, simulate};
+use super::{SECOND, assert_error, assert_has, until};
 
 /// Connects with a number of the socket in its session. Returns the response too.
 async fn numbered(site: &TestSite, token: &str, socket: u64) -> (TestClient, Value) {
@@ -28,6 +28,22 @@ fn newer_socket_replaces_the_older_one_of_its_session() {
         numbered(&site, "ada", 2).await;
         third.assert_silent().await;
         of_other_user.assert_silent().await;
+    });
+}
+
+#[test]
+fn worker_finishes_its_job_on_the_older_socket() {
+    simulate(async |site| {
+        site.spawn_queue().await;
+        let (mut worker, _) = numbered(&site, "ada", 1).await;
+        worker.request("open", json!({"route": WORK})).await;
+        site.node.enqueue(&Chore("x".into())).await.unwrap();
+        let job = worker.next().await;
+
+        let _newer = numbered(&site, "ada", 2).await;
+        worker.assert_silent().await;
+        worker.send(json!({"type": "result", "id": 1, "claim": job["claim"], "body": 1})).await;
+        until("the job is done", async || site.queue().await.done == 1).await;
     });
 }
 

@@ -226,8 +226,15 @@ fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
     ada.click("#resign");
     ada.click("#leave");
     ada.front().until("join.innerText === 'Play cy'");
-    let joins = cy.front().run("return sent.filter((frame) => frame.type === 'call').length");
-    assert!(joins.as_u64() <= Some(2), "the page sends heartbeats: {joins} calls");
+
+    // The lobby would have dropped a player without presence or heartbeats by then.
+    let calls = "return sent.filter((frame) => frame.type === 'call').length";
+    let joins = cy.front().run(calls).as_u64().unwrap();
+    browser.run("window.since = performance.now()");
+    browser.until("performance.now() > since + 7000");
+    assert_eq!(browser.run(calls), joins, "the page sends heartbeats");
+    ada.front().until("join.innerText === 'Play cy'");
+    cy.front();
     browser.command("url", &json!({ "url": "about:blank" }));
     ada.front().until("join.innerText === 'Find an opponent'");
 

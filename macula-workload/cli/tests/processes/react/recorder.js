@@ -20,9 +20,11 @@ window.WebSocket = class extends WebSocket {
 };
 
 window.shown = [];
+window.wasAlone = false;
 new MutationObserver(() => {
   const list = Array.from(window.notes?.children ?? [], (note) => note.textContent).join(" ");
   if (list !== shown.at(-1)) shown.push(list);
+  wasAlone ||= window.present?.textContent === "1 here";
 }).observe(document, { childList: true, subtree: true, characterData: true });
 
 // React tracks the property `value` of the element, and would ignore an event after a plain assignment.

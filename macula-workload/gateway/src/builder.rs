@@ -179,7 +179,7 @@ impl Gateway {
             Box::new(move |cx, open| {
                 let to = address::<E>(open.to())?;
                 let request = request_of(open, &to)?;
-                views.open::<E, R>(cx, to, request, open.revision)
+                Ok(views.open::<E, R>(&cx.node, &cx.limits, to, request, open.revision)?.into())
             }),
         );
         self

@@ -131,6 +131,7 @@ mod listener;
 #[doc(hidden)]
 pub mod metrics;
 mod origins;
+mod os;
 mod patch;
 mod presence;
 mod proto;

@@ -22,7 +22,6 @@ use axum::body::Bytes;
 use futures_util::future::Either;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
-use macula_workload::entity::limits::ID_LEN_MAX;
 use macula_workload::entity::{EntityAddress, EntityMessage};
 use macula_workload::{Error, ErrorCode, Node, Result, User};
 use serde::Serialize;
@@ -31,7 +30,9 @@ use serde_json::value::RawValue;
 
 use self::lease::GatewayLease;
 pub(crate) use self::room::{PresenceConnection, PresenceRooms};
-use self::roster::{NOTICE_LEN_MAX, PresenceRoster, PresenceRosterUsers, RosterUsers, UserArrival};
+use self::roster::{
+    NOTICE_LEN_MAX, PresenceRoster, PresenceRosterUsers, RosterUsers, UserArrival, roster_id,
+};
 use self::values::{GatewayValues, PresenceValues, PresenceValuesAll};
 use crate::error::{ClientFailure, ClientResult};
 use crate::json::{self, JsonText};
@@ -110,17 +111,6 @@ pub(crate) fn open<V: Serialize + DeserializeOwned + 'static>(
         frames: joined.boxed().flatten_stream().boxed(),
         handle,
     })
-}
-
-/// Returns the id of the roster and of the values of an entity. It has the entity's tenant, whose quota therefore applies.
-fn roster_id(entity: &EntityAddress) -> String {
-    let mut id = format!("{}/{entity}", entity.tenant());
-    if id.len() > ID_LEN_MAX {
-        let hash = format!("#{:.32}", blake3::hash(id.as_bytes()).to_hex().as_str());
-        id.truncate(id.floor_char_boundary(ID_LEN_MAX - hash.len()));
-        id.push_str(&hash);
-    }
-    id
 }
 
 /// Makes both requests now, because the host that sends the departure has neither the user's claims nor the program's types.

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use crate::config::Limits;
 use crate::error::ClientResult;
 use crate::presence::{PresenceConnection, PresenceNotices, PresenceRooms};
-use crate::views::ViewCursor;
+use crate::views::{ViewCursor, ViewStream};
 use crate::wire::{EmitFrame, GatewayFrame, OpenFrame, ProtocolRevision, ResultFrame};
 
 /// Node and limits with which a gateway runs.
@@ -66,6 +66,12 @@ pub(crate) struct AllowedStream {
     pub(crate) request: Bytes,
     pub(crate) frames: BoxStream<'static, GatewayFrame>,
     pub(crate) handle: StreamHandle,
+}
+
+impl From<ViewStream> for AllowedStream {
+    fn from(ViewStream { request, frames, cursor }: ViewStream) -> Self {
+        Self { request, frames, handle: StreamHandle::View(cursor) }
+    }
 }
 
 /// Part of a stream that its socket uses beside the frames.

@@ -154,8 +154,7 @@ impl GatewayServer {
         socket.set_nodelay(true)?;
         // A blocked process still acknowledges pings, and a dead machine does not. So a worker that may be silent for long
         // does not keep its jobs after a loss of power.
-        #[cfg(target_os = "linux")]
-        SockRef::from(&socket).set_tcp_user_timeout(Some(WRITE_TIMEOUT))?;
+        crate::os::limit_unacknowledged(&socket, WRITE_TIMEOUT)?;
 
         // A silent connection gets no buffers.
         timeout(READ_TIMEOUT, socket.readable()).await??;

@@ -11,17 +11,17 @@ use std::time::Duration;
 use axum::body::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
-use macula_workload::Error;
 use macula_workload::entity::{Entity, EntityAddress, EntityFollower, EntityRef, Request};
+use macula_workload::{Error, Node};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
 use self::versions::ViewVersion;
+use crate::config::Limits;
 use crate::error::{ClientFailure, ClientResult};
 use crate::json::{self, JsonText};
-use crate::route::{AllowedStream, RouteContext, StreamHandle};
 use crate::wire::{GatewayFrame, ProtocolRevision};
 
 /// Time for which a view waits for an owner, before its clients are told.
@@ -40,6 +40,14 @@ pub(crate) struct GatewayViewKey {
     pub(crate) request: Bytes,
     /// Revisions have different patches. Their views still share the reads of the node.
     pub(crate) revision: ProtocolRevision,
+}
+
+/// Stream of one client, which begins when it is polled.
+pub(crate) struct ViewStream {
+    /// Encoded request.
+    pub(crate) request: Bytes,
+    pub(crate) frames: BoxStream<'static, GatewayFrame>,
+    pub(crate) cursor: Arc<ViewCursor>,
 }
 
 /// Open views of one route.
@@ -81,23 +89,24 @@ struct CursorState {
 impl ViewTable {
     pub(crate) fn open<E: Entity, R: Request<E>>(
         &self,
-        cx: &RouteContext,
+        node: &Node,
+        limits: &Limits,
         to: EntityAddress,
         request: R,
         revision: ProtocolRevision,
-    ) -> ClientResult<AllowedStream> {
+    ) -> ClientResult<ViewStream> {
         let encoded = macula_core::wire::encode(&request)
             .map_err(|error| ClientFailure::internal(Error::other(error)))?;
 
-        let entity = cx.node.entity::<E>(to.id());
-        let len_max = cx.limits.value_len_max;
+        let entity = node.entity::<E>(to.id());
+        let len_max = limits.value_len_max;
         let source = move || {
             let replies = replies_of(EntityRef::follow(&entity, &request));
             replies.map(move |reply| json::encode(&reply?, len_max)).boxed()
         };
 
         let key = GatewayViewKey { entity: to, request: encoded, revision };
-        Ok(self.clone().stream(key, Box::new(source), cx.limits.view_interval))
+        Ok(self.clone().stream(key, Box::new(source), limits.view_interval))
     }
 
     /// Returns the stream of one client. The source is used only if no other client has this key.
@@ -106,10 +115,10 @@ impl ViewTable {
         key: GatewayViewKey,
         source: ViewSource,
         interval: Duration,
-    ) -> AllowedStream {
+    ) -> ViewStream {
         let request = key.request.clone();
         let cursor = Arc::<ViewCursor>::default();
-        let handle = StreamHandle::View(Arc::clone(&cursor));
+        let progress = Arc::clone(&cursor);
 
         let joined = async move {
             let view = self.get_or_start(key, source, interval);
@@ -130,7 +139,7 @@ impl ViewTable {
                 Some((frame, (view, versions, cursor)))
             })
         };
-        AllowedStream { request, frames: joined.boxed().flatten_stream().boxed(), handle }
+        ViewStream { request, frames: joined.boxed().flatten_stream().boxed(), cursor: progress }
     }
 
     fn get_or_start(

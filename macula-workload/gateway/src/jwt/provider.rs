@@ -127,7 +127,8 @@ impl IdentityProvider {
         if !keys.is_empty() {
             return Ok(keys);
         }
-        if let Some(reason) = self.state.lock().failure.clone() {
+        let failure = self.state.lock().failure.clone();
+        if let Some(reason) = failure {
             return Err(Error::other(reason));
         }
 

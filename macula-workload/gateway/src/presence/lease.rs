@@ -67,7 +67,7 @@ impl GatewayLease {
     }
 
     #[request(private)]
-    async fn suspect(&mut self, cx: &EntityContext<Self>) -> Result<()> {
+    async fn suspect(&self, cx: &EntityContext<Self>) -> Result<()> {
         Ok(cx.remind(REMINDER, RETURN_TIME, &GatewayLeaseEnd)?)
     }
 

@@ -19,8 +19,7 @@ use serde_json::value::RawValue;
 use tokio::sync::{Notify, watch};
 
 use super::lease::{self, LeaseNumber};
-use super::roster::{BATCH_USERS_MAX, PresenceRoster, UserArrival};
-use super::roster_id;
+use super::roster::{BATCH_USERS_MAX, PresenceRoster, UserArrival, roster_id};
 use super::values::{GatewayValues, PresenceValues, PresenceValuesAll};
 use crate::error::{ClientFailure, ClientResult, isolate};
 use crate::json::JsonText;
@@ -249,6 +248,7 @@ impl RoomReporter {
     }
 
     /// Ends the delay after a failure, so that refused arrivals and values hold up no departure.
+    #[expect(clippy::needless_pass_by_ref_mut, reason = "the follower is not `Sync`")]
     async fn wait_for_new_leaving(&mut self) {
         let has_failed_to_leave = !self.leaving().is_empty();
         while has_failed_to_leave || self.leaving().is_empty() {

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use macula_workload::entity::limits::ID_LEN_MAX;
 use macula_workload::entity::{
     EntityAddress, EntityContext, EntityContextInternals as _, EntityMessage,
 };
@@ -206,6 +207,17 @@ impl PresentUser {
     fn departs_at(&self) -> Option<SystemTime> {
         self.gateways.is_empty().then_some(self.stays_until)
     }
+}
+
+/// Returns the id of the roster and of the values of an entity. It has the entity's tenant, whose quota therefore applies.
+pub(super) fn roster_id(entity: &EntityAddress) -> String {
+    let mut id = format!("{}/{entity}", entity.tenant());
+    if id.len() > ID_LEN_MAX {
+        let hash = format!("#{:.32}", blake3::hash(id.as_bytes()).to_hex().as_str());
+        id.truncate(id.floor_char_boundary(ID_LEN_MAX - hash.len()));
+        id.push_str(&hash);
+    }
+    id
 }
 
 fn len_of(user: &str, departure: Option<&EntityMessage>) -> usize {

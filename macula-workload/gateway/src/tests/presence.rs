@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
 use macula_workload::test::{self, LocalMesh};
 use macula_workload::{Node, User, entity};
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use super::client::apply;
 use super::program::{TestSite, simulate};
@@ -105,9 +106,9 @@ impl HallMesh {
 
     /// Waits for a notice, and returns the time that it has taken.
     async fn time_until(&self, notice: &str) -> Duration {
-        let start = Instant::now();
+        let start = TokioClock.now();
         until(notice, async || self.log().await.iter().any(|other| other == notice)).await;
-        start.elapsed()
+        TokioClock.now() - start
     }
 
     async fn settled_log(&self) -> Vec<String> {
@@ -133,7 +134,7 @@ impl HallMesh {
 /// Client that has joined the hall, and reads its socket until this is dropped.
 struct Visitor {
     seen: Arc<Mutex<VisitorView>>,
-    values: mpsc::UnboundedSender<Value>,
+    values: mpsc::Sender<Value>,
     task: JoinHandle<()>,
 }
 
@@ -146,7 +147,7 @@ struct VisitorView {
 impl Visitor {
     fn start(site: TestSite, token: &str) -> Self {
         let seen = Arc::<Mutex<VisitorView>>::default();
-        let (values, unsent) = mpsc::unbounded_channel();
+        let (values, unsent) = mpsc::channel(8);
         let visit = Self::run(site, token.to_owned(), Arc::clone(&seen), unsent);
         Self { seen, values, task: tokio::spawn(visit) }
     }
@@ -156,7 +157,7 @@ impl Visitor {
         site: TestSite,
         token: String,
         seen: Arc<Mutex<VisitorView>>,
-        mut unsent: mpsc::UnboundedReceiver<Value>,
+        mut unsent: mpsc::Receiver<Value>,
     ) {
         let Ok(Ok(mut client)) = timeout(SECOND, site.socket()).await else { return };
         client.hello(&token).await;
@@ -181,7 +182,7 @@ impl Visitor {
     }
 
     fn set(&self, value: impl Into<Value>) {
-        self.values.send(value.into()).unwrap();
+        self.values.try_send(value.into()).unwrap();
     }
 
     async fn until_it_sees(&self, list: Value) {

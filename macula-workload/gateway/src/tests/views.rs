@@ -51,7 +51,8 @@ async fn equal_requests_share_a_view_until_the_last_one_ends() {
     let (site, table) = (TestSite::start().await, ViewTable::default());
     let open = async |id| {
         let to = EntityAddress::new("list", id).unwrap();
-        let opened = table.open(&site.shared.cx, to, ListItems, ProtocolRevision::LATEST);
+        let opened =
+            table.open(&site.node, &site.shared.cx.limits, to, ListItems, ProtocolRevision::LATEST);
         let mut frames = opened.unwrap().frames;
         let Some(GatewayFrame::Value { value }) = frames.next().await else { panic!("no value") };
         (frames, value)

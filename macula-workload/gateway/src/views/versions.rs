@@ -45,7 +45,7 @@ pub(super) fn publish(
     match change {
         ViewChange::None => {}
         ViewChange::Patch(ops) => {
-            versions.send_modify(|last| last.advance(value, Some(ops.into())))
+            versions.send_modify(|last| last.advance(value, Some(ops.into())));
         }
         ViewChange::Whole => versions.send_modify(|last| last.advance(value, None)),
     }

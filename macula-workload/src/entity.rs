@@ -53,6 +53,7 @@ mod hosting;
 mod instance;
 mod labels;
 mod mutability;
+mod projection;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -74,6 +75,7 @@ pub use macula_platform::entity::{
     LabelRow, LabelValue, SessionCall, ShardMove, StoredEntity, StoredFailure, StoredReminder,
     UnhostedKind, limits,
 };
+pub use projection::{LogChange, StateChange};
 #[doc(hidden)]
 pub use request::encode as encode_request;
 pub use request::{Entity, Request};

@@ -34,6 +34,7 @@ pages! {
     Network "../../docs/network.md"
     Observability "../../docs/observability.md"
     Operating "../../docs/operating.md"
+    Projections "../../docs/projections.md"
     PublishSubscribe "../../docs/publish-subscribe.md"
     ReplicatedData "../../docs/replicated-data.md"
     Supervision "../../docs/supervision.md"

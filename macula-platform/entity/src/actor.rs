@@ -37,6 +37,7 @@ use crate::placement::directory::{TableView, owner_in};
 use crate::proto::host::{self, KindReport, ShardHost};
 use crate::proto::placement::{self, ShardPlacement};
 use crate::proto::{EntityNode, Input, Output};
+use crate::rows::projection::ProjectionKeys;
 use crate::rows::{self, usage};
 use crate::runtime::EntityRuntime;
 use crate::runtime::condition::HostOperation;
@@ -136,16 +137,20 @@ fn read_clocks() -> (Instant, Duration) {
 }
 
 /// Returns the inputs that make the host serve a kind.
-fn kind_inputs(kind: Arc<str>, hosted: &KindRuntime) -> [Input; 2] {
+fn kind_inputs(kind: Arc<str>, hosted: &KindRuntime) -> [Input; 3] {
     let settings = host::KindSettings {
         options: hosted.options,
         policy: hosted.behavior.policy(),
         backoff: hosted.behavior.backoff(),
         has_labels: !hosted.behavior.label_names().is_empty(),
     };
+    let running = hosted.behavior.projections().into_iter().filter(|it| it.handler.is_some());
+    let keys = running.map(|projection| ProjectionKeys::new(&kind, &projection.name)).collect();
+    let projections = Input::Host(host::Input::Projections(Arc::clone(&kind), keys));
+
     // The host has to know the kind before the placement opens a shard of it.
     let host = Input::Host(host::Input::Kind(Arc::clone(&kind), settings));
-    [host, Input::Placement(placement::Input::Kind { kind, is_hosted: true })]
+    [projections, host, Input::Placement(placement::Input::Kind { kind, is_hosted: true })]
 }
 
 /// Tells the placement when a drain begins, and when it is cancelled.

@@ -26,4 +26,8 @@ pub(crate) enum EntityDefect {
     TrustsLabelRows,
     /// Each attempt that another process has left unfinished counts as a crash.
     CountsInterruptions,
+    /// A scan for a projection marks nothing.
+    SkipsProjectionScan,
+    /// The position of a projection in a log is one entry too far.
+    SkipsLogEntry,
 }

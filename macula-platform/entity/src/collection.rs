@@ -10,7 +10,7 @@ mod map;
 mod scope;
 
 pub use key::EntityMapKey;
-pub use log::{EntityLog, EntityLogRange};
+pub use log::{EntityLog, EntityLogRange, locate_log};
 pub use map::{EntityMap, EntityMapRange};
 pub(crate) use scope::TurnCollections;
 pub use scope::store_collections;

@@ -12,7 +12,7 @@
 //! | `rows` | keys and values that entities have there |
 //! | `placement` | the table of the owners of shards, and a node's copy of it |
 //! | `compat` | rules beside hosts of release 0.2.0 |
-//! | `turn` | interface to the handlers of a kind |
+//! | `projection`, `turn` | interfaces to the projections and the handlers of a kind |
 //! | `collection` | logs and maps in a state, whose entries are rows |
 //! | `proto` | decisions of a host, without IO: which shards it owns, and what their entities do |
 //! | `kind` | a hosted kind, and the checks that its program can read the stored states |
@@ -21,6 +21,7 @@
 //! | `client` | callers: retries, batches, cycles and followers |
 //! | `operator` | views, repairs, deletions, and the move to another store |
 //! | `labels` | search by label, and the check of its rows |
+//! | `projections` | tasks that give projections the changes of their kinds |
 //! | `worker_holds` | keys by which workers of jobs outlast an outage |
 //! | `actor` | IO of a host, and the actors of its entities |
 //!
@@ -56,6 +57,8 @@ pub mod limits;
 pub mod metrics;
 mod operator;
 mod placement;
+mod projection;
+mod projections;
 mod proto;
 mod rows;
 mod runtime;
@@ -109,8 +112,11 @@ pub use wire::{EntityMessage, STATE_REQUEST};
 pub use {
     address::{QUEUE_KIND, check_identifier, check_name},
     client::follow::EncodedFollower,
+    collection::locate_log,
     job_output::{read_job_output, serve_job_output},
     operator::unhosted_call::UnhostedCall,
+    projection::{EncodedChange, LogLocation, Projection, ProjectionHandler},
+    projections::projection_workers,
     rows::own::{OwnRows, RowActions, TurnSignals},
     runtime::JobOutputSource,
     state_version::VersionedState,

@@ -52,6 +52,9 @@ pub const LABEL_PARTS_MAX: usize = 6;
 /// Maximum length of the encoded summary of a label, in bytes.
 pub const LABEL_SUMMARY_LEN_MAX: usize = 1_024;
 
+/// Maximum number of the projections of a kind. Each adds two rows to the commit of a changed state.
+pub const PROJECTIONS_MAX: usize = 4;
+
 /// Time without a notice after which a follower reads again.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_secs(15);
 

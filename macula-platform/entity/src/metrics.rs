@@ -17,4 +17,8 @@ macula_core::metrics! {
     pub(crate) Counter COMMITS = "macula_entity_commits_total";
     /// Duration of writes to the entity store.
     pub(crate) Histogram COMMIT_DURATION = "macula_entity_commit_duration_seconds";
+    /// Time since a projection last had all changes, by kind and projection. Only the node that runs it has more than 0.
+    pub(crate) Gauge PROJECTION_LAG = "macula_entity_projection_lag_seconds";
+    /// Batches of projections, by kind, projection and outcome (`ok`, `failed`).
+    pub(crate) Counter PROJECTION_BATCHES = "macula_entity_projection_batches_total";
 }

@@ -8,9 +8,11 @@
 //! | `label/KIND/NAME/VALUE<tab>ID` | the entity has this [label](crate::label_value). The value is its summary, or empty |
 //! | `reply/KIND/ID<tab>ENTRY` | stored replies that do not fit into the record |
 //! | `due/KIND/rows/ID<tab>KEY` | a row of the entity's [own]. Earlier releases copy this table to another store, and read only the parts of shards |
+//! | `due/KIND/unprojected/…`, `projected/KIND/…` | rows of a [projection] |
 
 pub(crate) mod journal;
 pub(crate) mod own;
+pub(crate) mod projection;
 pub(crate) mod record;
 pub(crate) mod reference;
 pub(crate) mod upkeep;
@@ -21,7 +23,7 @@ use crate::address::{EntityAddress, ShardId};
 pub(crate) use crate::store::keys::{after, end_of};
 
 /// Prefixes of all rows.
-pub(crate) const TABLES: [&str; 5] = ["due/", "inbox/", "label/", "reply/", "state/"];
+pub(crate) const TABLES: [&str; 6] = ["due/", "inbox/", "label/", "projected/", "reply/", "state/"];
 
 pub(crate) fn fence(shard: &ShardId) -> String {
     // A commit has nearly one fence for each entity, and `format!` would allocate twice.
@@ -62,6 +64,11 @@ pub(crate) fn kind_dues(kind: &str) -> String {
 /// Returns the prefix of the entities' own rows, which follow all due times of their kind.
 pub(crate) fn kind_own_rows(kind: &str) -> String {
     kind_dues(kind) + "rows/"
+}
+
+/// Returns the prefix of the marks of all projections, which follow the own rows.
+pub(crate) fn kind_marks(kind: &str) -> String {
+    kind_dues(kind) + "unprojected/"
 }
 
 pub(crate) fn own_rows(address: &EntityAddress) -> String {

@@ -113,6 +113,8 @@ pub(crate) struct Shared {
     pub(crate) kinds: RwLock<BTreeMap<Arc<str>, Arc<KindRuntime>>>,
     pub(crate) reports: Mutex<BTreeMap<Arc<str>, KindReport>>,
     pub(crate) condition: Mutex<HostCondition>,
+    /// Problem of each failing projection that this node runs, by a text that names the projection.
+    pub(crate) projection_problems: Mutex<BTreeMap<String, String>>,
     pub(crate) trials: Arc<StateTrials>,
     /// Set in a simulated cluster, whose hosts check their invariants.
     #[cfg(any(test, feature = "harness"))]
@@ -178,6 +180,10 @@ pub trait EntityRuntimeInternals {
     #[must_use]
     fn label_problems(&self) -> Vec<String>;
 
+    /// Returns the reasons why projections on this node keep failing.
+    #[must_use]
+    fn projection_problems(&self) -> Vec<String>;
+
     /// Returns a number that changes after each change of the queues that this node owns.
     #[must_use]
     fn queues_version(&self) -> u64;
@@ -216,6 +222,7 @@ impl EntityRuntimeInternals for EntityRuntime {
             kinds: RwLock::default(),
             reports: Mutex::default(),
             condition: Mutex::default(),
+            projection_problems: Mutex::default(),
             trials: Arc::default(),
             #[cfg(any(test, feature = "harness"))]
             violation: Mutex::default(),
@@ -290,6 +297,11 @@ impl EntityRuntimeInternals for EntityRuntime {
             .values()
             .filter_map(|hosted| hosted.labels.lock().problem.clone())
             .collect()
+    }
+
+    fn projection_problems(&self) -> Vec<String> {
+        let problems = self.0.projection_problems.lock();
+        problems.iter().map(|(projection, problem)| format!("{projection} {problem}")).collect()
     }
 
     fn queue_writes(&self) -> u64 {

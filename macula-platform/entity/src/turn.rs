@@ -17,6 +17,7 @@ use crate::config::KindPolicy;
 use crate::error::Error;
 use crate::label_value::{EntityLabels, LabelValue, StateLabels};
 use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, WIDE_MESSAGES_MAX, millis};
+use crate::projection::Projection;
 use crate::rows::own::{OwnRows, RowActions};
 use crate::rows::record::ReminderEntry;
 use crate::rows::{parse_sender, parse_stamp};
@@ -81,6 +82,12 @@ pub trait EntityBehavior: Debug + Send + Sync {
     /// Returns the version of each label, by its name. Two programs with different versions of a label derive different rows.
     fn label_versions(&self) -> BTreeMap<String, String> {
         self.label_names().into_iter().map(|name| (name, String::new())).collect()
+    }
+
+    /// Returns the projections of the kind, at most [`PROJECTIONS_MAX`](crate::limits::PROJECTIONS_MAX) with a handler.
+    #[doc(hidden)]
+    fn projections(&self) -> Vec<Projection> {
+        Vec::new()
     }
 }
 

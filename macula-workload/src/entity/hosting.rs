@@ -13,8 +13,9 @@ use macula_core::supervision::{AdminError, Backoff, Supervisor, SupervisorHandle
 use macula_core::wire;
 use macula_platform::entity::limits::RETRY_BACKOFF;
 use macula_platform::entity::{
-    EntityAddress, EntityBehavior, Error, FOLLOW_REQUEST, KindOptions, LabelQuery, LabelValue,
-    RELABEL_REQUEST, check_hostable, find_by_label, host_kind, host_worker,
+    EntityAddress, EntityBehavior, EntityLog, Error, FOLLOW_REQUEST, KindOptions, LabelQuery,
+    LabelValue, Projection, ProjectionHandler, RELABEL_REQUEST, check_hostable, find_by_label,
+    host_kind, host_worker, projection_workers,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -23,6 +24,7 @@ use super::call::EntityRef;
 use super::cron::CRON_REQUEST;
 use super::instance::{KindHandlers, NormalFormFn, RequestFn, TypedBehavior, handle, normal_form};
 use super::labels::KindLabels;
+use super::projection::{self, LogChange, LogProjection, StateChange, StateProjection};
 use super::request::{Entity, Request, STATE_REQUEST};
 use crate::node::{Node, WORKLOADS_MAX};
 
@@ -94,6 +96,7 @@ pub struct Entities<E> {
     private: BTreeSet<&'static str>,
     normal_forms: BTreeMap<&'static str, NormalFormFn>,
     labels: KindLabels<E>,
+    projections: Vec<Projection>,
     backoff: Backoff,
     provided: Vec<Box<dyn Any + Send + Sync>>,
     options: KindOptions,
@@ -123,6 +126,7 @@ impl<E: Entity> Entities<E> {
             private: BTreeSet::new(),
             normal_forms: BTreeMap::new(),
             labels: KindLabels::new(),
+            projections: Vec::new(),
             backoff: RETRY_BACKOFF,
             provided: Vec::new(),
             options: KindOptions::default(),
@@ -171,7 +175,7 @@ impl<E: Entity> Entities<E> {
     /// Stores a summary of the state with each value of a label, so that [`LabelQuery::rows`] needs no call to an entity.
     ///
     /// The function must depend only on the state. The summary is [limited](super::limits::LABEL_SUMMARY_LEN_MAX) as labels are.
-    #[doc(alias("covering index", "projection"))]
+    #[doc(alias = "covering index")]
     pub fn label_summary<S: Serialize + DeserializeOwned>(
         mut self,
         label: &str,
@@ -189,6 +193,51 @@ impl<E: Entity> Entities<E> {
     /// found a state with other rows: in its sample at the start, or in the check after the deploy.
     pub fn label_version(mut self, label: &str, version: u32) -> Self {
         self.labels.versions.insert(label.to_owned(), version);
+        self
+    }
+
+    /// Keeps something else up to date, such as an SQL table: the handler gets the latest state of each changed entity, or its deletion.
+    ///
+    /// One host runs the handler, with one batch at a time. A change comes at least once, and after an error again. A new name
+    /// first gets all stored entities. The name has the form of a kind. `docs/projections.md` in the manual has examples.
+    #[doc(alias("change data capture", "CDC", "read model"))]
+    pub fn project<F, X>(
+        self,
+        name: &str,
+        handler: impl Fn(Vec<StateChange<E>>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<(), X>> + Send + 'static,
+        X: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        self.add_projection(name, Some(Arc::new(StateProjection(projection::boxed(handler)))))
+    }
+
+    /// As [`project`](Self::project), but the handler gets the new entries of a log in each state, in order.
+    pub fn project_log<T, F, X>(
+        self,
+        name: &str,
+        log: fn(&E) -> &EntityLog<T>,
+        handler: impl Fn(Vec<LogChange<T>>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        T: Serialize + DeserializeOwned + Send + 'static,
+        F: Future<Output = Result<(), X>> + Send + 'static,
+        X: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        let handler = projection::boxed(handler);
+        self.add_projection(name, Some(Arc::new(LogProjection { log, handler })))
+    }
+
+    /// Deletes the rows of a projection that the program no longer has.
+    ///
+    /// Without this they stay, so that the projection continues after a rollback.
+    pub fn retire_projection(self, name: &str) -> Self {
+        self.add_projection(name, None)
+    }
+
+    fn add_projection(mut self, name: &str, handler: Option<Arc<dyn ProjectionHandler>>) -> Self {
+        self.projections.push(Projection { name: name.to_owned(), handler });
         self
     }
 
@@ -252,7 +301,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for an invalid kind or label, or two requests with one name. [`AdminError`] if the workload tier has a child
+    /// [`Error::Invalid`] for an invalid kind, label or projection, or two requests with one name. [`AdminError`] if the workload tier has a child
     /// with the kind's name, or this is a bootstrap node.
     #[doc(alias = "ClusterSharding")]
     pub async fn spawn_entities<E: Entity>(
@@ -277,11 +326,13 @@ impl Node {
         }
 
         entities.labels.check(entities.options.is_volatile)?;
+        projection::check(&entities.projections, entities.options.is_volatile)?;
 
         let kind = KindHandlers {
             runtime: self.entities().clone(),
             handlers,
             labels: entities.labels,
+            projections: entities.projections,
             private: entities.private,
             normal_forms: entities.normal_forms,
             backoff: entities.backoff,
@@ -312,12 +363,12 @@ impl Node {
             let supervisor = self.spawn_supervisor(supervisor).await?;
 
             let checker = host_kind(self.entities(), kind, options, behavior, supervisor.clone());
-            if let Some(checker) = checker
-                && let Some(id) = checker.id().cloned()
-            {
-                // The checker of an earlier start of the kind may have other labels.
-                drop(self.workload().terminate_child(id).await);
-                self.spawn_child(checker).await?;
+            for worker in checker.into_iter().chain(projection_workers(self.entities(), kind)) {
+                // The worker of an earlier start of the kind may have other labels, or another handler.
+                if let Some(id) = worker.id().cloned() {
+                    drop(self.workload().terminate_child(id).await);
+                }
+                self.spawn_child(worker).await?;
             }
             Ok(supervisor)
         })

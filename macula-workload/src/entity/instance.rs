@@ -10,7 +10,7 @@ use macula_core::supervision::Backoff;
 use macula_core::wire;
 use macula_platform::entity::{
     EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRuntime, EntityTurn, Error,
-    REPLY_LIMITS, StateLabels, TurnOutcome,
+    Projection, REPLY_LIMITS, StateLabels, TurnOutcome,
 };
 
 use super::context::{EntityContext, ProvidedValues};
@@ -67,6 +67,7 @@ pub(super) struct KindHandlers<E> {
     pub(super) private: BTreeSet<&'static str>,
     pub(super) normal_forms: BTreeMap<&'static str, NormalFormFn>,
     pub(super) labels: KindLabels<E>,
+    pub(super) projections: Vec<Projection>,
     pub(super) backoff: Backoff,
     pub(super) provided: ProvidedValues,
 }
@@ -120,6 +121,10 @@ impl<E: Entity> EntityBehavior for TypedBehavior<E> {
 
     fn normal_form(&self, request: &EntityMessage) -> Option<Vec<u8>> {
         self.0.normal_forms.get(request.name.as_str())?(&request.body)
+    }
+
+    fn projections(&self) -> Vec<Projection> {
+        self.0.projections.clone()
     }
 
     fn backoff(&self) -> Backoff {

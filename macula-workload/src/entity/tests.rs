@@ -11,6 +11,7 @@ mod encoding;
 mod following;
 mod labels;
 mod large_states;
+mod projections;
 mod state;
 mod stores;
 mod times;

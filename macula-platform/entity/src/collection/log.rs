@@ -12,6 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
 use super::scope::{self, CollectionChanges, decode_entry, encode_entry};
 use crate::error::Error;
+use crate::projection::LogLocation;
 use crate::rows::own::RangeEnd;
 use crate::rows::reference::{CollectionRef, CollectionType, INDEX_MAX, entry_key, index_key};
 
@@ -198,6 +199,24 @@ impl<T: Serialize + DeserializeOwned> LogContent<T> {
             replaced_lens: Vec::new(),
         })
     }
+}
+
+/// Returns the place of the entries of a log that was decoded from a stored state.
+///
+/// # Errors
+///
+/// [`Error::Failed`] or [`Error::Full`] if an entry in the state could be no row.
+#[doc(hidden)]
+pub fn locate_log<T: Serialize + DeserializeOwned>(
+    log: &EntityLog<T>,
+) -> Result<LogLocation, Error> {
+    let content = log.0.lock();
+    if let Some(stored) = content.stored {
+        return Ok(LogLocation::Rows { id: stored.id, indices: content.indices.clone() });
+    }
+
+    let entries = content.tail().map(|(index, entry)| Ok((index, encode_entry(entry)?)));
+    entries.collect::<Result<_, _>>().map(LogLocation::InState)
 }
 
 impl<T> Default for EntityLog<T> {

@@ -24,7 +24,7 @@ use crate::rows::record::EntityRecord;
 use crate::{
     Config, EmbeddedStore, EntityAddress, EntityBehavior, EntityPublisher, EntityRuntime,
     EntityRuntimeInternals as _, EntityRuntimeParts, EntityService, EntityStore, EntityStores,
-    KindOptions, host_kind, host_worker,
+    KindOptions, host_kind, host_worker, projection_workers,
 };
 
 /// Program of the hosts, with the observations of its handlers.
@@ -220,8 +220,8 @@ impl<P: HostProgram> SimulatedCluster<P> {
         for (kind, behavior, supervisor) in kinds {
             let checker =
                 host_kind(&runtime, kind, self.setup.options, Arc::new(behavior), supervisor);
-            if let Some(checker) = checker {
-                tree.handle().start_child(checker).await.unwrap();
+            for worker in checker.into_iter().chain(projection_workers(&runtime, kind)) {
+                tree.handle().start_child(worker).await.unwrap();
             }
         }
         let drain = runtime.0.parts.drain.clone();

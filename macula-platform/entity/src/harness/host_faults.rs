@@ -102,6 +102,10 @@ impl EntityBehavior for WithFaults<Box<dyn EntityBehavior>> {
         self.0.label_versions()
     }
 
+    fn projections(&self) -> Vec<crate::Projection> {
+        self.0.projections()
+    }
+
     fn instantiate(&self) -> Box<dyn EntityInstance> {
         self.0.instantiate()
     }

@@ -102,6 +102,16 @@ pub(super) async fn is_label_checked(
     }
 }
 
+/// Returns true if a node has these shards, and has fenced their earlier owners. Hosts of all releases with labels respond.
+pub(crate) async fn owns_shards(
+    runtime: &EntityRuntime,
+    node: NodeId,
+    kind: &str,
+    shards: Vec<u8>,
+) -> bool {
+    label_status(runtime, node, kind, shards).await.is_some()
+}
+
 async fn label_status(
     runtime: &EntityRuntime,
     node: NodeId,

@@ -215,7 +215,11 @@ impl EntityRuntime {
 
         let table = self.read_table().await?;
         let mut busy = kinds_in(&*store, "inbox/").await?;
-        busy.extend(kinds_in(&*store, "due/").await?);
+        for kind in kinds_in(&*store, "due/").await? {
+            // The marks of projections come last. They are no work of an entity, and its deletion leaves them.
+            let page = store.range(rows::kind_dues(&kind), rows::kind_marks(&kind), 1).await?;
+            busy.extend(page.rows.first().map(|_| kind));
+        }
         let all = &kinds_in(&*store, "state/").await? | &busy;
 
         let is_unhosted =

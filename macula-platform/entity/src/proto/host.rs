@@ -49,6 +49,7 @@ pub(crate) mod invariants;
 mod kinds;
 mod large_states;
 pub(super) mod lifecycle;
+mod marks;
 mod messages;
 mod occupancy;
 mod outcome;
@@ -347,6 +348,7 @@ impl Machine for ShardHost {
         }
         match input {
             Input::Kind(kind, settings) => self.kinds.insert(kind, settings),
+            Input::Projections(kind, keys) => self.kinds.set_projections(kind, keys),
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::MixedKinds(kinds) => self.mixed_kinds = kinds,
             Input::Store { is_embedded } => self.is_embedded = is_embedded,

@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::label_value::{EntityLabels, LabelSummaries};
 use crate::limits::{SESSION_TTL, millis};
 use crate::rows;
+use crate::rows::projection::ChangeMark;
 use crate::state_version::VersionedState;
 use crate::wire::EntityMessage;
 use deletion::PendingDeletion;
@@ -79,6 +80,9 @@ pub(crate) struct EntityRecord {
     /// Values of the rows of the labels. Releases up to 0.3.0 drop this field, and the check of labels restores it.
     #[serde(skip_serializing_if = "LabelSummaries::is_empty")]
     summaries: LabelSummaries,
+    /// Mark that the commit of the state has written for projections. A host that drops this field only leaves a further mark.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) mark: Option<ChangeMark>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -184,6 +188,8 @@ impl EntityRecord {
     /// Replaces the state. The collections to which only the earlier state refers become garbage.
     pub(crate) fn set_state(&mut self, state: Option<Bytes>) {
         self.rows.release(state.as_deref());
+        // A record without a state has to become empty in the end.
+        self.mark.take_if(|_| state.is_none());
         self.state = state;
     }
 

@@ -109,3 +109,8 @@ pub(crate) fn index_key(index: u64) -> String {
     let further_digits = index.checked_ilog(16).unwrap_or(0);
     format!("{further_digits:x}{index:x}")
 }
+
+/// Returns the index of an [`index_key`].
+pub(crate) fn parse_index(key: &str) -> Option<u64> {
+    u64::from_str_radix(key.get(1..)?, 16).ok()
+}

@@ -11,9 +11,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::shelf;
+use super::worlds::projections::ProjectionTargets;
 use crate::{
     EntityAddress, EntityBehavior, EntityClient, EntityInstance, EntityMessage, EntityRequest,
-    EntityRuntime, EntityTurn, Error, TurnActions, TurnOutcome,
+    EntityRuntime, EntityTurn, Error, Projection, TurnActions, TurnOutcome,
 };
 
 pub(super) const KIND: &str = "account";
@@ -119,12 +120,15 @@ pub(crate) struct HandlerProbe {
     pub(super) is_poisoned: bool,
     /// Accounts and their logs, as seen by the handlers that may have an effect outside.
     pub(super) effects: Vec<(String, Vec<u64>)>,
+    /// Targets of the projections of the hosts that start from now on.
+    pub(super) targets: Option<Arc<Mutex<ProjectionTargets>>>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Accounts {
     pub(super) runtime: EntityRuntime,
     pub(super) probe: Arc<Mutex<HandlerProbe>>,
+    pub(super) projections: Vec<Projection>,
 }
 
 struct RunningHandler<'a>(&'a Mutex<HandlerProbe>, &'a EntityAddress);
@@ -138,6 +142,10 @@ impl Drop for RunningHandler<'_> {
 impl EntityBehavior for Accounts {
     fn instantiate(&self) -> Box<dyn EntityInstance> {
         Box::new(self.clone())
+    }
+
+    fn projections(&self) -> Vec<Projection> {
+        self.projections.clone()
     }
 }
 

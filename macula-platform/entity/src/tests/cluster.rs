@@ -7,6 +7,7 @@ use macula_platform_storage::harness::node;
 use parking_lot::Mutex;
 
 use super::account::{Account, Accounts, HandlerProbe, KIND, address};
+use super::worlds::projections::projections_into;
 pub(super) use crate::harness::{CALLER, ClusterSetup, MemoryStore};
 use crate::harness::{HostProgram, SimulatedCluster};
 use crate::{EntityBehavior, EntityRuntime};
@@ -15,7 +16,9 @@ pub(crate) type AccountCluster = SimulatedCluster<Arc<Mutex<HandlerProbe>>>;
 
 impl HostProgram for Arc<Mutex<HandlerProbe>> {
     fn kinds(&self, runtime: &EntityRuntime) -> Vec<(&'static str, Box<dyn EntityBehavior>)> {
-        vec![(KIND, Box::new(Accounts { runtime: runtime.clone(), probe: Self::clone(self) }))]
+        let projections = self.lock().targets.as_ref().map(projections_into).unwrap_or_default();
+        let accounts = Accounts { runtime: runtime.clone(), probe: Self::clone(self), projections };
+        vec![(KIND, Box::new(accounts))]
     }
 }
 

@@ -25,7 +25,7 @@ type ShelfValue = (u64, String);
 pub(super) struct Shelf {
     pub(super) log: EntityLog<ShelfValue>,
     pub(super) map: EntityMap<u64, ShelfValue>,
-    log_model: Vec<(u64, u64)>,
+    pub(super) log_model: Vec<(u64, u64)>,
     map_model: BTreeMap<u64, u64>,
 }
 

@@ -49,7 +49,8 @@ struct LabelledAccounts(Accounts, LenLabel);
 
 impl HostProgram for ViewProgram {
     fn kinds(&self, runtime: &EntityRuntime) -> Vec<(&'static str, Box<dyn EntityBehavior>)> {
-        let accounts = Accounts { runtime: runtime.clone(), probe: Arc::default() };
+        let accounts =
+            Accounts { runtime: runtime.clone(), probe: Arc::default(), projections: Vec::new() };
         vec![(
             KIND,
             if self.is_old {

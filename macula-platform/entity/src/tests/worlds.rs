@@ -3,6 +3,7 @@
 
 mod collections;
 mod interruptions;
+pub(super) mod projections;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use test_needs::needs;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::account::{Account, AccountOp, KIND, LogEnd, call, request, send};
+use super::account::{Account, AccountOp, HandlerProbe, KIND, LogEnd, call, request, send};
 use super::cluster::{AccountCluster, CALLER, ClusterSetup};
 use crate::bug::EntityDefect;
 use crate::harness::{millis, pick};
@@ -115,6 +116,15 @@ struct EntityStorm {
 
 impl EntityStorm {
     async fn start(seed: u64, bug: Option<EntityDefect>, node_clients: usize) -> Self {
+        Self::with_probe(seed, bug, node_clients, HandlerProbe::default()).await
+    }
+
+    async fn with_probe(
+        seed: u64,
+        bug: Option<EntityDefect>,
+        node_clients: usize,
+        probe: HandlerProbe,
+    ) -> Self {
         let mut rng = SeededRng::from_seed(seed);
         let idle = Duration::from_millis(if rng.gen_bool(0.5) { 150 } else { 60_000 });
         let config = Config {
@@ -132,6 +142,7 @@ impl EntityStorm {
             ..ClusterSetup::default()
         };
         let cluster = AccountCluster::start(0, setup).await;
+        *cluster.probe.lock() = probe;
         let mut storm = Self {
             node_clients,
             cluster,

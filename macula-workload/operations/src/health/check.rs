@@ -158,7 +158,10 @@ fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding
 
     let labels = entities.label_problems().into_iter();
     let labels = labels.map(|reason| NodeFinding::new(FindingKind::LabelsPartial, reason));
-    failing.into_iter().chain(store).chain(obstacles).chain(labels)
+    let projections = entities.projection_problems().into_iter();
+    let projections =
+        projections.map(|reason| NodeFinding::new(FindingKind::ProjectionFailing, reason));
+    failing.into_iter().chain(store).chain(obstacles).chain(labels).chain(projections)
 }
 
 /// Returns a finding for each kind with entities near their limit, which names the largest one.

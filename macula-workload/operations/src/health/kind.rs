@@ -200,6 +200,8 @@ kinds! {
         ThreadBlocked = "thread_blocked", "workload", "run that code with `WorkerPool::blocking` or `spawn_blocking`; the log names supervised code that blocks";
         /// A job in a queue that the node owns has waited for earlier jobs with its key for ten minutes.
         KeyStalled = "key_stalled", "jobs", "`macula job show QUEUE ID` names the key, and `macula job list QUEUE --key KEY` the job that holds it; retry or cancel that job, or raise `per_key_max`";
+        /// A projection that the node runs keeps failing, for all entities or for some.
+        ProjectionFailing = "projection_failing", "entities", "repair the target of the projection, or deploy a handler that takes the named entity; the projection then catches up by itself";
     }
 }
 

@@ -102,6 +102,7 @@ async fn entity_handles_show_their_address_or_requests() {
     let add: RequestFn<Cart> = handle::<Cart, Add>;
     let kind = KindHandlers {
         labels: crate::entity::labels::KindLabels::new(),
+        projections: Vec::new(),
         normal_forms: [].into(),
         backoff: Default::default(),
         runtime: node.entities().clone(),

@@ -4,11 +4,13 @@
 //! commit. The few changes that need no commit of their own have a method each, which gives the reason.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::inbox::EntityInbox;
+use super::marks::ProjectedState;
 use super::messages::CallResponder;
 use super::occupancy::OccupancyEntry;
 use super::overflow::ReplyRows;
@@ -22,6 +24,7 @@ use crate::limits::{
 };
 use crate::rows;
 use crate::rows::own::{RowWrite, RowWrites};
+use crate::rows::projection::{ChangeMark, ProjectionKeys};
 use crate::rows::record::EntityRecord;
 use crate::rows::record::failures::{AttemptProcess, EntityWork, RunNumber, WorkFailures};
 use crate::rows::upkeep::UpkeepPass;
@@ -122,8 +125,8 @@ pub(super) struct EntityChanges {
     pub(super) rows: Vec<(String, Option<Bytes>)>,
     /// Number of the rows that the upkeep has added.
     pub(super) upkeep_rows: usize,
-    /// Number of rows that one turn can need for labels.
-    label_rows: usize,
+    /// Number of rows that one turn can need for labels, and the seal for projections.
+    reserved_rows: usize,
     /// True if a message was removed from the inbox.
     handled_messages: bool,
     /// True if a reminder was set or removed.
@@ -167,7 +170,7 @@ impl EntityChanges {
         } else {
             COMMIT_ROWS_MAX - MESSAGES_MAX
         };
-        beside_turn.saturating_sub(self.rows.len() + RECORD_ROWS + self.label_rows)
+        beside_turn.saturating_sub(self.rows.len() + RECORD_ROWS + self.reserved_rows)
     }
 
     /// Returns true if the commit can take a row that belongs to no turn.
@@ -210,6 +213,8 @@ pub(super) struct Activation {
     pub(super) indexed_ms: [Option<u64>; 2],
     /// True if the record has a row, after the commit in flight.
     is_stored: bool,
+    /// `None` if the kind has no projection.
+    projected: Option<Box<ProjectedState>>,
 
     pub(super) calls: VecDeque<WaitingCall>,
     /// Calls whose turn has ended, and whose reply waits until a later turn wakes them.
@@ -255,6 +260,7 @@ impl Activation {
             unwritten_growth: 0,
             indexed_ms: [None; 2],
             is_stored: false,
+            projected: None,
             calls: VecDeque::new(),
             parked: VecDeque::new(),
             closed_replies: Vec::new(),
@@ -291,7 +297,7 @@ impl Activation {
 
         // A turn can delete the rows of all old labels, and write as many new ones.
         if has_labels || !self.record.labels.is_empty() {
-            self.pending.label_rows = 2 * LABELS_MAX;
+            self.pending.reserved_rows = 2 * LABELS_MAX;
         }
 
         // The row that has woken the entity may be left from a record that an operator has deleted.
@@ -302,6 +308,13 @@ impl Activation {
             self.pending.rows.push((rows::due(address, seen_ms), None));
         }
         self.indexed_ms = indexed_ms;
+    }
+
+    /// Makes each commit that changes the loaded state write marks for some projections.
+    pub(super) fn project(&mut self, projections: Arc<[ProjectionKeys]>) {
+        let projected = ProjectedState::new(projections, &self.record);
+        self.pending.reserved_rows += projected.rows_max();
+        self.projected = Some(Box::new(projected));
     }
 
     pub(super) const fn record(&self) -> &EntityRecord {
@@ -391,14 +404,22 @@ impl Activation {
     }
 
     /// Turns the pending changes into the rows of a commit. Changes that were sealed before and are not committed come first.
-    pub(super) fn seal(&mut self, address: &EntityAddress) -> &EntityChanges {
-        let sealed = self.committing.take().unwrap_or_else(|| self.take_pending(address));
+    pub(super) fn seal(
+        &mut self,
+        address: &EntityAddress,
+        new_mark: impl FnOnce() -> ChangeMark,
+    ) -> &EntityChanges {
+        let sealed = self.committing.take().unwrap_or_else(|| self.take_pending(address, new_mark));
         self.committing.insert(sealed)
     }
 
-    fn take_pending(&mut self, address: &EntityAddress) -> EntityChanges {
+    fn take_pending(
+        &mut self,
+        address: &EntityAddress,
+        new_mark: impl FnOnce() -> ChangeMark,
+    ) -> EntityChanges {
         let mut changes = std::mem::take(&mut self.pending);
-        self.pending.label_rows = changes.label_rows;
+        self.pending.reserved_rows = changes.reserved_rows;
         self.is_queued_for_commit = false;
         if !changes.has_record {
             changes.is_deletion = changes.frees_rows && !changes.adds_data;
@@ -413,6 +434,10 @@ impl Activation {
         changes.is_deletion |= changes.is_erasure && self.record.data_len() == 0;
         changes.is_deletion |=
             (self.policy.works_in_full_store || changes.frees_rows) && !changes.adds_data;
+
+        if let Some(projected) = &mut self.projected {
+            changes.rows.extend(projected.seal(address.id(), &mut self.record, new_mark));
+        }
 
         let value = self.record.to_row();
         self.is_stored = value.is_some();

@@ -11,6 +11,7 @@ use super::shards::OwnedShards;
 use crate::address::{EntityAddress, ShardId};
 use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
 use crate::rows;
+use crate::rows::projection::ChangeMark;
 use crate::store::StoreCommit;
 
 /// Number of commits in flight from which another one waits until it is large.
@@ -79,9 +80,9 @@ impl CommitQueue {
     ) -> Option<(u64, StoreCommit)> {
         while self.may_send() {
             let (group, commit) = if self.alone.is_empty() {
-                take_group(&mut self.ready, COMMIT_ROWS_MAX, activations, shards)
+                take_group(&mut self.ready, COMMIT_ROWS_MAX, activations, shards, numbers)
             } else {
-                take_group(&mut self.alone, 1, activations, shards)
+                take_group(&mut self.alone, 1, activations, shards, numbers)
             };
 
             if !group.entities.is_empty() {
@@ -143,6 +144,7 @@ fn take_group(
     entities_max: usize,
     activations: &mut ActivationTable,
     shards: &OwnedShards,
+    numbers: &mut NumberSequence,
 ) -> (GroupCommit, StoreCommit) {
     let mut group = GroupCommit::default();
     let mut commit = StoreCommit { is_deletion: true, ..StoreCommit::default() };
@@ -160,7 +162,7 @@ fn take_group(
         let Some(epoch) = shards.epoch(shard) else { continue };
 
         // The length is known only after the seal. An entity that does not fit stays sealed, and begins the next group.
-        let changes = activation.seal(&id.address);
+        let changes = activation.seal(&id.address, || ChangeMark { epoch, number: numbers.next() });
         len += changes.rows_len();
         let is_over =
             len > COMMIT_LEN_MAX || commit.writes.len() + changes.rows.len() > COMMIT_ROWS_MAX;

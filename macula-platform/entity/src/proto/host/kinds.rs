@@ -7,6 +7,7 @@ use macula_core::supervision::Backoff;
 
 use crate::config::{KindOptions, KindPolicy};
 use crate::limits::RETRY_BACKOFF;
+use crate::rows::projection::ProjectionKeys;
 
 /// All that the host knows about a kind.
 #[derive(Debug, Clone, Copy)]
@@ -35,6 +36,7 @@ pub(super) struct HostedKinds(BTreeMap<Arc<str>, HostedKind>);
 #[derive(Debug, Default)]
 struct HostedKind {
     settings: KindSettings,
+    projections: Arc<[ProjectionKeys]>,
     /// Number of entities in memory.
     active: usize,
     is_sweeping: bool,
@@ -44,6 +46,15 @@ impl HostedKinds {
     /// Adds a kind, or replaces its settings.
     pub(super) fn insert(&mut self, kind: Arc<str>, settings: KindSettings) {
         self.0.entry(kind).or_default().settings = settings;
+    }
+
+    pub(super) fn set_projections(&mut self, kind: Arc<str>, projections: Arc<[ProjectionKeys]>) {
+        self.0.entry(kind).or_default().projections = projections;
+    }
+
+    /// Returns the projections of a kind, if it has any.
+    pub(super) fn projections(&self, kind: &str) -> Option<Arc<[ProjectionKeys]>> {
+        self.0.get(kind).map(|hosted| &hosted.projections).filter(|all| !all.is_empty()).cloned()
     }
 
     pub(super) fn settings(&self, kind: &str) -> KindSettings {

@@ -219,6 +219,9 @@ impl ShardHost {
 
         let has_labels = self.kinds.settings(address.kind()).has_labels;
         activation.finish_load(address, stored.is_some().then_some(record), has_labels);
+        if let Some(projections) = self.kinds.projections(address.kind()) {
+            activation.project(projections);
+        }
         self.change(now, address, |host, activation| host.load_failures(now, address, activation));
     }
 

@@ -16,6 +16,7 @@ use crate::error::{EntityStoreError, Error};
 use crate::limits::PAGE_ROWS;
 use crate::proto::placement::ShardOrder;
 use crate::rows;
+use crate::rows::projection::ProjectionKeys;
 use crate::rows::usage::TenantMeasurement;
 use crate::store::{RowPage, StoreCommit};
 use crate::turn::{EntityTurn, TurnOutcome};
@@ -69,6 +70,8 @@ pub(crate) enum RangePurpose {
 pub(crate) enum Input {
     /// Kind that the node hosts.
     Kind(Arc<str>, KindSettings),
+    /// Projections of such a kind, for the entities that are read from now on.
+    Projections(Arc<str>, Arc<[ProjectionKeys]>),
     /// Monotonic time, and the wall clock just before it.
     Clock(Instant, Duration),
     MixedKinds(MixedKinds),

@@ -1,9 +1,13 @@
 //! Entities in PostgreSQL, with TLS.
 
+use std::process::Command;
+
+use macula_tests::examples::example;
 use macula_workload::test::PostgresServer;
 use test_needs::needs;
 
 use super::{entity, host, refusal, run, write};
+use crate::gateway::output_of;
 use crate::{Folders, HANG_TIMEOUT, Polling, text};
 
 #[needs(slow_tier, postgres)]
@@ -66,4 +70,14 @@ fn entities_are_copied_to_postgres_over_verified_tls_and_back() {
     drop(server);
     assert_eq!(write(&folders, "1"), "3\n");
     node.stop();
+}
+
+#[needs(postgres)]
+#[test]
+fn example_keeps_a_table_of_orders_by_a_projection() {
+    let server = PostgresServer::start(None).unwrap();
+    let report = output_of(Command::new(example("sales")).arg(server.url()));
+
+    assert_eq!(report, "ada 1400, bob 300\nada 500, bob 450");
+    assert_eq!(server.sql("SELECT id FROM orders WHERE customer IS NULL").unwrap().trim(), "3");
 }

@@ -1,0 +1,182 @@
+//! Passes over the marks of a projection, and the calls of its handler.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::ops::Range;
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use macula_core::backoff::exponential_delay;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::wire;
+use tokio::time::{sleep, timeout};
+
+use super::batch::{BatchFailure, ChangeBatch, MarkedEntity};
+use super::fenced::FencedProjection;
+use super::pacer::DeliveryPacer;
+use crate::address::EntityAddress;
+use crate::error::Error;
+use crate::limits::{PAGE_ROWS, millis};
+use crate::projection::{EncodedChange, ProjectionHandler};
+use crate::rows;
+use crate::rows::record::encode;
+use crate::store::RowPage;
+
+/// Shortest and longest time between two passes that have nothing to do.
+const IDLE_DELAY_MIN: Duration = Duration::from_millis(10);
+const IDLE_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Number of versions that one commit reserves.
+const RESERVED_VERSIONS: u64 = 1_000;
+
+struct ProjectionDelivery<'a> {
+    fenced: &'a FencedProjection<'a>,
+    handler: &'a dyn ProjectionHandler,
+    pacer: &'a mut DeliveryPacer,
+    /// Reserved versions that no batch has had.
+    versions: Range<u64>,
+    /// True if the current pass has stored a position.
+    has_advanced: bool,
+    /// True if the current pass has left a mark.
+    is_partial: bool,
+}
+
+/// Gives the handler all marked entities, until the store fails.
+pub(super) async fn run(
+    fenced: &FencedProjection<'_>,
+    handler: &dyn ProjectionHandler,
+    pacer: &mut DeliveryPacer,
+) -> Result<Infallible, Error> {
+    let mut delivery = ProjectionDelivery {
+        fenced,
+        handler,
+        pacer,
+        versions: 0..0,
+        has_advanced: false,
+        is_partial: false,
+    };
+
+    let mut idle_passes = 0_u32;
+    loop {
+        let began = TokioClock.now();
+        delivery.pass().await?;
+        fenced.status.note_store_success();
+        if !delivery.is_partial {
+            delivery.pacer.reset();
+            fenced.status.note_complete(began);
+        }
+
+        if delivery.has_advanced {
+            idle_passes = 0;
+        } else {
+            idle_passes = idle_passes.saturating_add(1);
+            sleep(exponential_delay(IDLE_DELAY_MIN, IDLE_DELAY_MAX, idle_passes)).await;
+        }
+    }
+}
+
+impl ProjectionDelivery<'_> {
+    /// Reads the marks in the order of their ids, so that no entity keeps out another.
+    async fn pass(&mut self) -> Result<(), Error> {
+        self.has_advanced = false;
+        self.is_partial = false;
+
+        let prefix = &self.fenced.keys.marks;
+        let mut next = Some(prefix.clone());
+        while let Some(from) = next {
+            let page = self.fenced.store.range(from, rows::end_of(prefix), PAGE_ROWS).await?;
+            next = page.next_key();
+
+            let mut marked = self.entities_of(page);
+            self.is_partial |= self.pacer.remove_waiting(TokioClock.now(), &mut marked);
+            while !marked.is_empty() {
+                self.deliver_next(&mut marked).await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn entities_of(&self, page: RowPage) -> VecDeque<MarkedEntity> {
+        let mut marked = VecDeque::<MarkedEntity>::new();
+        for (key, _) in page.rows {
+            let id = self.fenced.keys.marked_id(&key).unwrap_or_default();
+            let Ok(address) = EntityAddress::new(&self.fenced.task.kind, id) else { continue };
+            match marked.back_mut() {
+                Some(last) if last.address == address => last.marks.push(key),
+                _ => marked.push_back(MarkedEntity { address, marks: vec![key] }),
+            }
+        }
+        marked
+    }
+
+    /// Makes one attempt with the first entities, and removes those with which this pass is done.
+    async fn deliver_next(&mut self, marked: &mut VecDeque<MarkedEntity>) -> Result<(), Error> {
+        let entities = self.pacer.next_batch(marked.make_contiguous());
+        let done = match self.deliver(entities).await {
+            Ok(done) => {
+                self.pacer.note_success(entities.iter().take(done));
+                self.fenced.status.note_success(self.pacer.problem());
+                done
+            }
+            Err(BatchFailure::Store(error)) => return Err(error),
+            Err(BatchFailure::Refused(cause)) => {
+                let delay = self.pacer.note_failure(TokioClock.now(), entities, &cause);
+                self.fenced.status.note_failure(self.pacer.problem());
+                sleep(delay).await;
+
+                // An entity that has failed alone waits for a later pass. Those of a larger batch are tried in smaller ones.
+                let was_alone = entities.len() == 1;
+                self.is_partial |= was_alone;
+                usize::from(was_alone)
+            }
+        };
+        marked.drain(..done);
+        Ok(())
+    }
+
+    /// Returns the number of the first entities that have fitted into the batch.
+    async fn deliver(&mut self, entities: &[MarkedEntity]) -> Result<usize, BatchFailure> {
+        let _batch = self.fenced.batch.lock().await;
+        let ChangeBatch { entities, changes, positions, marks, is_partial, .. } =
+            ChangeBatch::read(self.fenced, self.handler, entities).await?;
+
+        if !changes.is_empty() {
+            let version = self.next_version().await.map_err(BatchFailure::Store)?;
+            self.fenced.confirm_ownership().await.map_err(BatchFailure::Store)?;
+            self.call_handler(version, changes).await.map_err(BatchFailure::Refused)?;
+        }
+
+        self.has_advanced |= !positions.is_empty();
+        self.is_partial |= is_partial;
+        self.fenced.write(&[positions, marks].concat(), true).await?;
+        Ok(entities)
+    }
+
+    /// Returns a version above all earlier ones. It is near the time in microseconds, so that it also grows after a restore.
+    async fn next_version(&mut self) -> Result<u64, Error> {
+        if let Some(version) = self.versions.next() {
+            return Ok(version);
+        }
+
+        let key = &self.fenced.keys.positions;
+        let stored = self.fenced.store.get(key.clone()).await?;
+        let unused = stored.and_then(|row| wire::decode::<u64>(&row).ok()).unwrap_or(0);
+        let first = unused.max(millis(TokioClock.since_epoch()).saturating_mul(1_000));
+
+        let end = first.saturating_add(RESERVED_VERSIONS);
+        self.fenced.write(&[(key.clone(), Some(encode(&end)))], true).await?;
+        self.versions = first.saturating_add(1)..end;
+        Ok(first)
+    }
+
+    async fn call_handler(&self, version: u64, changes: Vec<EncodedChange>) -> Result<(), String> {
+        let limit = self.fenced.hosted.options.handler_timeout;
+        let handled = AssertUnwindSafe(async { self.handler.handle(version, changes).await });
+        match timeout(limit, handled.catch_unwind()).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_panic)) => Err("the handler has panicked".to_owned()),
+            Err(_) => Err(format!("the handler has exceeded its `handler_timeout` of {limit:?}")),
+        }
+    }
+}

@@ -390,13 +390,13 @@ fn jobs_keep_guarantees_under_faults() {
 /// In this world, the clock is set back between the offer of a delayed job and the queue's reminder.
 #[test]
 fn job_is_not_early_after_the_clock_was_set_back() {
-    world(1_789, None).unwrap();
+    world(438, None).unwrap();
 }
 
 /// In these worlds, the queue's actor is killed during the question for a result, and during an enqueue.
 #[test]
 fn waits_and_enqueues_outlast_the_end_of_the_actor() {
-    for seed in [394, 414] {
+    for seed in [614, 1_087] {
         world(seed, None).unwrap();
     }
 }

@@ -481,7 +481,7 @@ mod tests {
         }
         let cluster = AccountCluster::of(1).await;
         let batch =
-            Request::Calls(1, vec![call("globex/1", 1), call("acme/1", 33), call("acme/1", 1)]);
+            Request::Calls(1, vec![call("globex/1", 1), call("acme/1", 65), call("acme/1", 1)]);
         let caller = Caller::new(node(1), Arc::new(AcmeOnly));
         let service = EntityService(cluster.hosts[&11].runtime.clone());
         let response = service.serve_caller(caller, encode(&batch).unwrap());
@@ -503,9 +503,9 @@ mod tests {
 
     #[test]
     fn requests_have_limits_of_nesting_and_length() {
-        assert_eq!(refusal(&requests("acme/1", 32)[0]), None);
+        assert_eq!(refusal(&requests("acme/1", 64)[0]), None);
         let many = Request::Notify(vec![EntityAddress::new("cart", "acme/1").unwrap(); 6_000]);
-        for request in [&requests("acme/1", 33)[0], &many] {
+        for request in [&requests("acme/1", 65)[0], &many] {
             assert!(matches!(refusal(request), Some(RequestRefusal::Failed(_))));
         }
     }

@@ -87,15 +87,19 @@ impl RawFrame {
         self.0.split('"').nth(3).unwrap_or_default()
     }
 
-    /// Returns the first number after a word in quotes. For `round`, that works in values and in patches.
+    /// Returns the number in a field of the frame or of its value, or the one that its patch gives that field.
     pub(crate) fn number(&self, word: &str) -> Result<u32> {
-        let after = self
-            .0
-            .split('"')
-            .skip_while(|part| *part != word && part.strip_prefix('/') != Some(word));
-        let mut numbers =
-            after.flat_map(|part| part.trim_matches([':', ',', '{', '}', ']']).parse());
-        numbers.next().with_context(|| format!("expected `{word}` in {}", self.0))
+        let text = self.0.as_str();
+        // The patch for a client that has skipped versions changes the field several times. Each value precedes its path.
+        let digits = match text.rsplit_once(&format!(r#","path":"/{word}""#)) {
+            Some((before, _)) => before.rsplit(':').next(),
+            None => text
+                .split(&format!(r#""{word}":"#))
+                .nth(1)
+                .and_then(|it| it.split([',', '}']).next()),
+        };
+        let number = digits.and_then(|digits| digits.parse().ok());
+        number.with_context(|| format!("expected `{word}` in {text}"))
     }
 }
 

@@ -1,0 +1,22 @@
+import { Logo } from "./Avatar";
+import { useCall, useJobOutput } from "./macula";
+
+/** Shows an answer while the model writes it. After a reload or a retry, the hook has the text from its beginning. */
+export function Answer({ id, job }: { id: string; job: string }) {
+  const { items: tokens } = useJobOutput("answer", job);
+  const stop = useCall("conversation", id, "Stop");
+
+  return (
+    <article className="message" aria-busy>
+      <Logo />
+      <header>
+        <strong>Assistant</strong>
+        <button className="quiet" onClick={() => void stop.call({ job })} disabled={stop.isPending}>
+          Stop
+        </button>
+        <span role="alert">{stop.error?.message}</span>
+      </header>
+      <p className="streaming">{tokens.join("")}</p>
+    </article>
+  );
+}

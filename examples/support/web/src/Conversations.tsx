@@ -1,0 +1,37 @@
+import type { FilterInput } from "./api";
+import { useView } from "./macula";
+import { nameOf } from "./session";
+import { STATUS_NAMES } from "./status";
+import { formatAge, useNow } from "./time";
+
+interface Props {
+  /** User or tenant whose conversations are listed. */
+  owner: string;
+  filter: FilterInput;
+  openId: string | undefined;
+  showsNames: boolean;
+}
+
+export function Conversations({ owner, filter, openId, showsNames }: Props) {
+  const { value: rows, error } = useView("list", `${owner}/list`, "Rows", filter);
+  const now = useNow(10_000);
+
+  return (
+    <nav aria-label="Conversations">
+      {error && <p className="muted">This list may be out of date.</p>}
+      {rows?.length === 0 && <p className="muted">No conversations.</p>}
+      {rows?.map(({ id, summary }) => (
+        <a key={id} href={`#${id}`} aria-current={id === openId ? "page" : undefined}>
+          <strong>{summary.title}</strong>
+          <span className="badge" data-status={summary.status}>
+            {STATUS_NAMES[summary.status]}
+          </span>
+          <span className="muted">
+            {showsNames && `${nameOf(id)} · `}
+            {formatAge(now - summary.updated_ms)}
+          </span>
+        </a>
+      ))}
+    </nav>
+  );
+}

@@ -11,6 +11,7 @@ mod cron;
 mod databases;
 mod encoding;
 mod following;
+mod kinds;
 mod labels;
 mod large_states;
 mod projections;

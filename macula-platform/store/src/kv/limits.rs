@@ -60,6 +60,9 @@ pub const LEASES_MAX: usize = 100_000;
 /// Maximum number of keys with the same lease.
 pub const LEASE_KEYS_MAX: usize = 1_000;
 
+/// As [`LEASE_KEYS_MAX`], for keys of the [`PLACEMENT`] once `kv-large-commits` is active. A lone host has 129 for each kind.
+pub(super) const HOST_LEASE_KEYS_MAX: usize = 10_000;
+
 /// Maximum size of a transaction's result, in bytes: the keys and values of its operations, as they
 /// were before it.
 pub const FOUND_LEN_MAX: usize = 4 << 20;

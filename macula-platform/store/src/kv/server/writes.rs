@@ -13,10 +13,10 @@ use macula_platform_raft::{ProposeError, timer, transfer_time};
 use super::leases::APPLY_TIMEOUT;
 use super::shares::CapacityInUse;
 use super::{KvMember, StoreServer, permissions, rate_limited, read, volumes};
-use crate::kv::command::{Command, KvRejection, KvSessionRequest, Txn};
+use crate::kv::command::{Command, KvRejection, KvSessionRequest, Txn, TxnOp};
 use crate::kv::compact_put::CompactPut;
 use crate::kv::division::{HEAD_INDEX, divide};
-use crate::kv::limits::OPS_MAX;
+use crate::kv::limits::{OPS_MAX, PLACEMENT};
 use crate::kv::state::log_entry::{LoggedCommand, large_entry, shared_entry};
 use crate::kv::state::quota::WriteLoad;
 use crate::kv::validate::{self, size};
@@ -95,7 +95,7 @@ impl StoreServer {
         }
 
         // Any other entry of a wide transaction is refused when it is applied. The session then refuses its duplicates too.
-        let is_large = is_blind && self.takes_large_entry(member, &request.command);
+        let is_large = self.takes_large_entry(member, &request.command, is_blind);
         let mut logged = LoggedCommand::new(request, caller.node(), lease_use);
         logged.is_blind = is_blind;
         let encoded = wire::write(&logged).map_err(unreadable)?;
@@ -121,11 +121,16 @@ impl StoreServer {
         Ok(divide(&member.state(), growing_len, request, caller.node()))
     }
 
-    /// Returns true if a blind command gets a [`large_entry`]. Earlier releases cannot read a log with such an entry, so
+    /// Returns true if a command gets a [`large_entry`]. Earlier releases cannot read a log with such an entry, so
     /// only a command that would be refused otherwise gets one. A wide one gets none, because its sender can make narrow ones.
-    fn takes_large_entry(&self, member: &KvMember, command: &Command) -> bool {
+    fn takes_large_entry(&self, member: &KvMember, command: &Command, is_blind: bool) -> bool {
         let Command::Txn(txn) = command else { return false };
-        let exceeds_limit = !is_wide(command) && member.state().check_found_len(&txn.then).is_err();
+        let exceeds_limit = if is_claim(txn) {
+            // A claim that is refused behind other entries is repeated by its host, and then meets the full lease here.
+            matches!(member.state().check_leases(&txn.then, false), Err(KvRejection::Full { .. }))
+        } else {
+            is_blind && !is_wide(command) && member.state().check_found_len(&txn.then).is_err()
+        };
         exceeds_limit && self.rollout(member, Feature::KvLargeCommits) == Rollout::Active
     }
 
@@ -302,6 +307,13 @@ impl WriteAdmission<'_> {
         }
         server.0.leases.check_claims(member, command).await
     }
+}
+
+/// Returns true for a transaction that only puts keys of the placement. Its host needs none of the earlier values.
+fn is_claim(txn: &Txn) -> bool {
+    let puts_placement =
+        |op: &TxnOp| matches!(op, TxnOp::Put { key, .. } if key.starts_with(PLACEMENT.as_bytes()));
+    txn.otherwise.is_empty() && txn.then.iter().all(puts_placement)
 }
 
 const fn is_wide(command: &Command) -> bool {

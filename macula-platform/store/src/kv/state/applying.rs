@@ -19,8 +19,8 @@ use crate::kv::command::{
 };
 use crate::kv::compact_put::CompactPut;
 use crate::kv::limits::{
-    ALL_LEN_MAX, CLAIMS, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, LEASE_KEYS_MAX, LEASES_MAX,
-    PAGE_LEN_MAX, TXN_LEN_MAX,
+    ALL_LEN_MAX, CLAIMS, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, HOST_LEASE_KEYS_MAX,
+    LEASE_KEYS_MAX, LEASES_MAX, PAGE_LEN_MAX, PLACEMENT, TXN_LEN_MAX,
 };
 use crate::kv::validate::{self, size};
 use crate::kv::wire::{KvResponse, RawNodeId};
@@ -258,10 +258,11 @@ impl State {
         validate::txn(txn)?;
         let held = conditions.iter().all(|condition| self.holds(condition));
         let ops = if held { then } else { otherwise };
-        if values != FoundValues::Ignored {
+        let is_large = values == FoundValues::Ignored;
+        if !is_large {
             self.check_found_len(ops)?;
         }
-        self.check(ops)?;
+        self.check(ops, is_large)?;
 
         // Nothing fails from here on, so the transaction is atomic.
         let found = ops.iter().map(|op| match op {
@@ -300,12 +301,12 @@ impl State {
         Ok(())
     }
 
-    /// Checks the other limits for the operations of a transaction.
-    fn check(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
+    /// Checks the other limits for the operations of a transaction, which may be that of a large entry.
+    fn check(&self, ops: &[TxnOp], is_large: bool) -> Result<(), KvRejection> {
         for op in ops.iter().filter(|op| op.key().starts_with(CLAIMS.as_bytes())) {
             validate::claim(op, self.items.view(op.key()).and_then(|item| item.lease))?;
         }
-        self.check_leases(ops)?;
+        self.check_leases(ops, is_large)?;
         self.check_growth(|| self.growth(ops), ALL_LEN_MAX, ALL_LEN)
     }
 
@@ -343,7 +344,11 @@ impl State {
     }
 
     /// Checks that the leases of all puts exist and have capacity for their keys.
-    fn check_leases(&self, ops: &[TxnOp]) -> Result<(), KvRejection> {
+    pub(in crate::kv) fn check_leases(
+        &self,
+        ops: &[TxnOp],
+        is_large: bool,
+    ) -> Result<(), KvRejection> {
         let mut more: BTreeMap<LeaseId, usize> = BTreeMap::new();
         for op in ops {
             let TxnOp::Put { key, lease: Some(id), .. } = op else { continue };
@@ -351,10 +356,12 @@ impl State {
             let more = more.entry(*id).or_default();
             *more += usize::from(!lease.keys.contains(key));
             let len = lease.keys.len() + *more;
-            if *more > 0 && len > LEASE_KEYS_MAX {
+
+            let is_of_host = is_large && key.starts_with(PLACEMENT.as_bytes());
+            let max = if is_of_host { HOST_LEASE_KEYS_MAX } else { LEASE_KEYS_MAX };
+            if *more > 0 && len > max {
                 let what = format!("keys of lease {id}");
-                let max = size(LEASE_KEYS_MAX);
-                return Err(KvRejection::Full { what, len: size(len), max });
+                return Err(KvRejection::Full { what, len: size(len), max: size(max) });
             }
         }
         Ok(())

@@ -35,8 +35,8 @@ pub(super) fn shared_commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
     Some(commands)
 }
 
-/// Returns the entry for an encoded blind transaction whose earlier values have no limit. Needs the feature
-/// `kv-large-commits` on all members.
+/// Returns the entry for an encoded transaction whose result has no earlier values. So those have no limit, and a lease takes
+/// more keys of the placement. Needs the feature `kv-large-commits` on all members.
 pub(in crate::kv) fn large_entry(command: &[u8]) -> Bytes {
     [types::Command::EXTENDED_V2, command].concat().into()
 }

@@ -1,5 +1,7 @@
 //! Blind transactions: their results have no values, and voters of all releases reach the same state.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use macula_core::features::{Feature, FeatureSet};
 use macula_core::wire::{decode, encode};
@@ -12,7 +14,10 @@ use crate::kv::command::{
     Command, Compare, KvCommandResult, KvRejection, KvSessionRequest, Txn, TxnCondition, TxnOp,
 };
 use crate::kv::division::divide;
-use crate::kv::limits::{DIVIDED, HOSTED_ROWS, VALUE_LEN_MAX, WIDE_OPS_MAX};
+use crate::kv::limits::{
+    DIVIDED, HOST_LEASE_KEYS_MAX, HOSTED_ROWS, LEASE_KEYS_MAX, PLACEMENT, VALUE_LEN_MAX,
+    WIDE_OPS_MAX,
+};
 use crate::kv::state::State;
 use crate::kv::state::log_entry::{LoggedCommand, shared_entry};
 use crate::kv::wire::LeaseUse;
@@ -95,6 +100,40 @@ async fn blind_deletion_has_no_limit_once_all_members_have_the_feature() {
     let members = &world.group.members;
     until(|| *members[&2].state() == *members[&1].state()).await;
     assert_eq!(kv.get(row(3)).await, Ok(None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_takes_more_keys_of_the_placement_once_all_members_have_the_feature() {
+    let (mut world, _) = single().await;
+    let kv = world.client_at(1, true);
+    world.start(2).await.unwrap();
+    kv.operator().add_learner(node(2)).await.unwrap();
+
+    let lease = kv.grant(Duration::from_secs(3_600)).await.unwrap().lease;
+    let claim = async |prefix: &str, first: usize| {
+        let key = |number| format!("{prefix}kinds/cart/shard/{number}").into();
+        let put = |number| TxnOp::Put { key: key(number), value: "a".into(), lease: Some(lease) };
+        let then = (first..first + 100).map(put).collect();
+        kv.txn(Txn { then, ..Txn::default() }).await.map(|done| done.held)
+    };
+    let is_full = |result| matches!(result, Err(Error::Refused(KvRejection::Full { .. })));
+
+    let earlier = FeatureSet::ALL.without(&[Feature::KvLargeCommits]);
+    world.group.wires.features.lock().insert(node(2), earlier);
+    for first in (0..LEASE_KEYS_MAX).step_by(100) {
+        assert_eq!(claim(PLACEMENT, first).await, Ok(true));
+    }
+    assert!(is_full(claim(PLACEMENT, LEASE_KEYS_MAX).await));
+
+    world.group.wires.features.lock().remove(&node(2));
+    assert!(is_full(claim("other/", 0).await));
+    for first in (LEASE_KEYS_MAX..HOST_LEASE_KEYS_MAX).step_by(100) {
+        assert_eq!(claim(PLACEMENT, first).await, Ok(true));
+    }
+    assert!(is_full(claim(PLACEMENT, HOST_LEASE_KEYS_MAX).await));
+
+    let members = &world.group.members;
+    until(|| *members[&2].state() == *members[&1].state()).await;
 }
 
 fn wide(count: usize) -> Txn {

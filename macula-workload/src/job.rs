@@ -49,9 +49,9 @@ use macula_platform::entity::{EntityRuntimeInternals as _, KindOptions, QUEUE_KI
 #[doc(inline)]
 pub use macula_platform::jobs::{
     Cron, Enqueue, EnqueueAllError, Enqueued, EntityEnqueue, Finished, Job, JobContext, JobError,
-    JobOutcome, JobPage, JobReport, JobSelection, JobState, Jobs, OutputEvent, OutputFollower,
-    Priority, Queue, QueueOptionStatus, QueueRef, QueueStatus, ResultWait, ScheduleStatus,
-    StoredJob, limits,
+    JobHistoryEntry, JobHistoryKind, JobOutcome, JobPage, JobReport, JobSelection, JobState, Jobs,
+    OutputEvent, OutputFollower, Priority, Queue, QueueOptionStatus, QueueRef, QueueStatus,
+    ResultWait, ScheduleStatus, StoredJob, limits,
 };
 use macula_platform::jobs::{
     JobsInternals as _, QueueBehavior, QueueSpec, further_worker, queue_worker,

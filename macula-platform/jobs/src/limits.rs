@@ -32,13 +32,19 @@ pub const LOSSES_MAX: u32 = 5;
 /// Maximum length of a stored error, in bytes.
 pub const ERROR_LEN_MAX: usize = 1_024;
 
+/// Number of the latest entries that the history of a job keeps.
+pub const HISTORY_MAX: usize = 10;
+
+/// Maximum length of an error in the history of a job, in bytes.
+pub const HISTORY_ERROR_LEN_MAX: usize = 200;
+
 /// Time in which the async handler of a cancelled job can clean up, if it [waits](crate::JobContext::cancelled) for that.
 pub const CANCEL_GRACE: Duration = Duration::from_secs(10);
 
 /// Maximum number of awaited jobs that one request asks for.
 pub(crate) const AWAITED_JOBS_MAX: usize = 512;
 
-/// Number of losses from which a job is suspected of ending its process. A node runs one such job at a time.
+/// Number of losses from which a job is suspected of ending its process. A pull gets at most one such job.
 pub(crate) const SUSPECT_LOSSES: u32 = 3;
 
 /// Number of losses in a row that the return of their workers voids. A job with more may be what blocks these workers.

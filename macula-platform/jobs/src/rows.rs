@@ -26,6 +26,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::{encode_list, encoded_as_tuple};
+use crate::history::JobHistory;
 use crate::limits::{ERROR_LEN_MAX, SUSPECT_LOSSES};
 use crate::priority::Priority;
 use crate::status::JobState;
@@ -106,6 +107,9 @@ pub(crate) struct JobEntry {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) node: Option<Box<NodeId>>,
     pub(crate) failures: JobFailures,
+    /// A full store has no space for further entries.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) history: JobHistory,
     /// True if the job was cancelled during an attempt, and so ends with that attempt.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) is_cancelled: bool,
@@ -300,6 +304,7 @@ impl JobEntry {
             + self.output().map_or(0, Bytes::len)
             + self.failures.last_error.len()
             + self.failures.lost_by.len() * size_of::<LastPull>()
+            + self.history.encoded_len()
             + self.unknown.len()
     }
 

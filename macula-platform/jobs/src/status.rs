@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cron::Cron;
 use crate::encoding::encoded_as_tuple;
+use crate::history::JobHistoryEntry;
 use crate::priority::Priority;
 
 /// State of a stored job.
@@ -133,12 +134,18 @@ pub struct StoredJob {
     /// Priority of the job.
     #[serde(default)]
     pub priority: Priority,
+    /// Time for which the job was enqueued. Release 0.3.0 does not tell it.
+    #[serde(default)]
+    pub scheduled_ms: Option<u64>,
     /// Time from which the job may run. For a job that has ended, this is the time of its end.
     pub due_ms: u64,
     /// Number of attempts that have failed or lost their worker.
     pub attempts: u32,
     /// The last error, unless the job has succeeded.
     pub error: Option<String>,
+    /// The last [`HISTORY_MAX`](crate::limits::HISTORY_MAX) failed attempts and retries by operators, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub history: Vec<JobHistoryEntry>,
     /// Output of a job that has succeeded, in MessagePack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub output: Option<Bytes>,

@@ -17,6 +17,7 @@ use super::moves::prefetch_turns;
 use super::standby::PullRivals;
 use super::txn::{JobMove, NextJob, QueueTxn};
 use super::view::StepStop;
+use crate::history::{JobHistoryEntry, JobHistoryKind};
 use crate::limits::{BATCH_LEN, LOSSES_MAX, ceil_ms};
 use crate::record::{JobClaim, WorkerEntry};
 use crate::rows::{self, JobEntry, LastPull};
@@ -219,23 +220,30 @@ pub(super) fn recover_one(txn: &mut QueueTxn) -> Result<bool, Error> {
         return Ok(false);
     };
     let pull = LastPull { worker: *id, serial: worker.serial };
+    let node = worker.node;
     let Some(claim) = worker.claims.pop_first() else { return Ok(false) };
 
     if is_revoked(txn, claim) {
         end_revoked(txn, claim)?;
     } else {
-        count_loss(txn, claim, pull)?;
+        count_loss(txn, claim, pull, node)?;
     }
     Ok(true)
 }
 
 /// Counts a silent worker against its job.
-fn count_loss(txn: &mut QueueTxn, claim: JobClaim, pull: LastPull) -> Result<(), Error> {
+fn count_loss(
+    txn: &mut QueueTxn,
+    claim: JobClaim,
+    pull: LastPull,
+    node: Option<NodeId>,
+) -> Result<(), Error> {
     let Some(job) = txn.window.get(claim.row, claim.job) else { return Ok(()) };
     let attempt = job.attempts().saturating_add(1);
     losses::review(&mut job.failures, &txn.record, txn.now_ms);
     job.failures.losses += 1;
     if !txn.saves_space {
+        job.history.push(JobHistoryEntry::new(txn.now_ms, JobHistoryKind::Lost, node, None));
         job.failures.lost_by.push(pull);
         job.failures.lost_ms = Some(txn.now_ms);
         // The field takes its space now, because the next claim may meet a full store.
@@ -348,11 +356,11 @@ fn settle(
 ) -> Result<(), Error> {
     // A late follower finds the output by the node, also after a cancellation. A full store has no space for that.
     let keeps_node = txn.record.options.result_ttl_ms > 0 && !txn.saves_space;
-    let node = if keeps_node { node.map(Box::new) } else { None };
+    let last_node = if keeps_node { node.map(Box::new) } else { None };
 
     if is_revoked(txn, claim) {
         if let Some(job) = txn.window.get(claim.row, claim.job) {
-            job.node = node;
+            job.node = last_node;
         }
         return end_revoked(txn, claim);
     }
@@ -364,7 +372,8 @@ fn settle(
     }
 
     let Some(mut job) = txn.take_ready(claim.row, claim.job) else { return Ok(()) };
-    job.node = node;
+    job.node = last_node;
+    note_failure(txn, &mut job, result, node);
 
     // A process has survived a whole run of the handler. A snooze may come before the code that crashes, and has no limit.
     if matches!(result, AttemptEnd::Failed(_) | AttemptEnd::GivenUp(_)) {
@@ -401,6 +410,18 @@ fn settle(
             txn.record.undecodable = Some((txn.now_ms, job.failures.last_error.clone()));
             retry(txn, job.failures.undecoded, UNDECODED_MAX, UNDECODED_BACKOFF, job)
         }
+    }
+}
+
+/// Adds an attempt to the history of its job, if it has failed.
+fn note_failure(txn: &QueueTxn, job: &mut JobEntry, result: &AttemptEnd, node: Option<NodeId>) {
+    let (kind, error) = match result {
+        AttemptEnd::Failed(error) | AttemptEnd::GivenUp(error) => (JobHistoryKind::Failed, error),
+        AttemptEnd::Undecodable(error) => (JobHistoryKind::Undecodable, error),
+        AttemptEnd::Done(_) | AttemptEnd::Snoozed(_) | AttemptEnd::Lost => return,
+    };
+    if !txn.saves_space {
+        job.history.push(JobHistoryEntry::new(txn.now_ms, kind, node, Some(error)));
     }
 }
 

@@ -192,7 +192,7 @@ fn set_aside(
         }
         (key, jobs)
     } else {
-        txn.added_len += ROW_KEY_LEN + job.failures.last_error.len();
+        txn.added_len += ROW_KEY_LEN + job.failures.last_error.len() + job.history.latest_len();
         (rows::aside(due_ms, job.id), Vec::new())
     };
 

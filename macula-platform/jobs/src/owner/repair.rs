@@ -9,6 +9,7 @@ use super::losses::LOST;
 use super::retention;
 use super::txn::QueueTxn;
 use super::view::StepStop;
+use crate::history::{JobHistoryEntry, JobHistoryKind};
 use crate::rows::{self, BLOCKED, JOB_TABLES, JobEntry, JobFailures, READY, decode_jobs};
 use crate::status::{JobPage, JobPosition, JobState, StoredJob};
 use crate::wire::{JobChangeReply, JobRepair};
@@ -121,7 +122,9 @@ pub(super) fn stored(txn: &QueueTxn, state: JobState, row: String, job: JobEntry
         body: job.body,
         key: job.key,
         priority: job.priority,
+        scheduled_ms: Some(job.at_ms),
         due_ms: job.due_ms.unwrap_or(job.at_ms),
+        history: job.history.into_entries(),
         node: attempt.and_then(|(_, worker)| worker.node).or(last_node),
         started_ms: attempt
             .and_then(|(claim, worker)| worker.started_ms.get(&claim.serial).copied()),
@@ -177,7 +180,11 @@ pub(super) fn apply(
     Ok(())
 }
 
-fn retry(txn: &mut QueueTxn, state: JobState, job: JobEntry) {
+fn retry(txn: &mut QueueTxn, state: JobState, mut job: JobEntry) {
+    if !txn.saves_space {
+        job.history.push(JobHistoryEntry::new(txn.now_ms, JobHistoryKind::Retried, None, None));
+    }
+
     if state == JobState::Delayed {
         // A delayed job still has its key's turn.
         txn.place(JobEntry { due_ms: None, ..job });

@@ -3,11 +3,11 @@
 use super::cluster::{JobCluster, queue};
 use super::log::{assert_logged, start_log};
 use super::program::task;
-use crate::JobsInternals as _;
 use crate::client::address;
 use crate::limits::{LOSSES_MAX, RETURNS_MAX};
 use crate::record::JobClaim;
 use crate::wire::{AttemptEnd, JobPull, PullReply, Request, TIMEOUT};
+use crate::{JobHistoryKind, JobsInternals as _};
 
 /// Queue with one job, for which the test sends the pulls.
 struct PulledQueue {
@@ -58,6 +58,9 @@ async fn job_that_snoozes_between_crashes_is_given_up_and_logged() {
         queue.begin(worker).await;
     }
     queue.cluster.ends_with(0, 1).await;
+    let job = queue.cluster.queue.get(&queue.job).await.unwrap().unwrap();
+    let history = Vec::from_iter(job.history.iter().map(|entry| entry.kind));
+    assert_eq!(history, [JobHistoryKind::Lost; LOSSES_MAX as usize]);
 
     let job = queue.job.as_str();
     assert_logged(&["took back a job", job, "attempt=1 worker=1 losses=1", "is_suspect=false"]);

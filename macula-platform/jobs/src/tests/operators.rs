@@ -3,10 +3,11 @@
 use macula_platform_entity::Error;
 use tokio::time::sleep;
 
-use super::cluster::{HOUR, JobCluster, SECOND, queue};
+use super::cluster::{HOUR, JobCluster, SECOND, fixed, queue};
 use super::program::{Step, Submission, Task, slow, task};
 use crate::JobState::{self, Blocked, Dead, Delayed, Ready, Running};
-use crate::JobsInternals as _;
+use crate::limits::{HISTORY_ERROR_LEN_MAX, HISTORY_MAX};
+use crate::{JobHistoryKind, JobsInternals as _};
 
 /// Returns a paused queue with seven jobs in each state, and their ids.
 async fn with_all_states() -> (JobCluster, [(JobState, Vec<String>); 5]) {
@@ -64,6 +65,33 @@ async fn retry_and_delete_follow_the_state_of_the_job() {
     assert_eq!(cluster.until(|it| it.running == 0).await.done, 7);
     cluster.queue.resume().await.unwrap();
     cluster.ends_with(26, 5).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_has_the_latest_failures_and_outlasts_a_retry_and_the_end() {
+    use JobHistoryKind::{Failed, Retried};
+
+    let options = queue().attempts_max(8).backoff(fixed(SECOND)).result_ttl(HOUR);
+    let (cluster, _) = JobCluster::of(options).await;
+    let steps = [&[Step::Snooze(10)][..], &[Step::Fail; 12], &[Step::Succeed]].concat();
+    let job = Task { result_len: 1_000, ..task(0, &steps) };
+    let id = cluster.jobs.enqueue(&job).await.unwrap().id;
+
+    cluster.until(|it| it.dead == 1).await;
+    let dead = cluster.queue.get(&id).await.unwrap().unwrap();
+    assert_eq!(Vec::from_iter(dead.history.iter().map(|entry| entry.kind)), [Failed; 8]);
+    assert!(dead.history.is_sorted_by(|one, next| one.at_ms < next.at_ms), "{:?}", dead.history);
+    for entry in &dead.history {
+        assert!(entry.node.is_some());
+        assert_eq!(entry.error.as_ref().map(String::len), Some(HISTORY_ERROR_LEN_MAX));
+    }
+
+    assert_eq!(cluster.queue.retry(&id).await, Ok(true));
+    cluster.until(|it| it.done == 1).await;
+    let done = cluster.queue.get(&id).await.unwrap().unwrap();
+    let kinds = Vec::from_iter(done.history.iter().map(|entry| entry.kind));
+    assert_eq!(kinds, [&[Failed; 5][..], &[Retried], &[Failed; 4]].concat());
+    assert_eq!(kinds.len(), HISTORY_MAX);
 }
 
 #[tokio::test(start_paused = true)]

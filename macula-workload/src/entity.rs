@@ -72,8 +72,8 @@ pub use macula_platform::entity::{
     Config, CopyReport, DeletionProgress, EntityAddress, EntityDeletion, EntityLog, EntityLogRange,
     EntityMap, EntityMapKey, EntityMapRange, EntityPage, EntityPlacement, EntityRepair,
     EntityRuntime, Error, HostShards, InboxMessage, KindShards, KindStatus, LabelPage, LabelQuery,
-    LabelRow, LabelValue, SessionCall, ShardMove, StoredEntity, StoredFailure, StoredReminder,
-    UnhostedKind, limits,
+    LabelRow, LabelValue, SessionCall, ShardMove, StoredCollection, StoredEntity, StoredFailure,
+    StoredReminder, UnhostedKind, limits,
 };
 pub use projection::{LogChange, StateChange};
 #[doc(hidden)]

@@ -84,6 +84,7 @@ pub use labels::query::{LabelPage, LabelQuery, LabelRow, find_by_label};
 pub use operator::adoption::{adopt_store, diagnose_store};
 pub use operator::copy::CopyReport;
 pub use operator::deletion::{DeletionProgress, EntityDeletion};
+pub use operator::entries::{StoredCollection, StoredEntryPage, read_entries};
 pub use operator::inspect::{EntityPage, EntityPlacement, HostShards, KindShards, KindStatus};
 pub use operator::stored::{
     InboxMessage, StoredEntity, StoredFailure, StoredReminder, UnhostedKind, read_states,

@@ -4,6 +4,7 @@ pub(crate) mod adoption;
 pub(crate) mod copy;
 mod damaged_rows;
 pub(crate) mod deletion;
+pub(crate) mod entries;
 mod export;
 pub(crate) mod inspect;
 mod repair;

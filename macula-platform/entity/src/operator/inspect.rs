@@ -13,7 +13,7 @@ use super::unknown_kinds::check_known;
 use crate::address::{EntityAddress, EntityAddressInternals as _, ShardId, check_kind};
 use crate::error::Error;
 use crate::limits::SHARDS;
-use crate::placement::table::{KindTable, ShardMove};
+use crate::placement::table::{KindTable, PlacementTable, ShardMove};
 use crate::rows::record::EntityRecord;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::wire::{Request, Response};
@@ -46,6 +46,8 @@ pub struct KindShards {
     pub hosts: Vec<HostShards>,
     /// Number of shards without an owner.
     pub free: usize,
+    /// Names of its labels: those that are complete, and those of the program on this node.
+    pub labels: Vec<String>,
 }
 
 /// Node that hosts a kind.
@@ -90,7 +92,7 @@ pub struct EntityPage {
     pub is_partial: bool,
 }
 
-fn kind_shards(kind: &str, table: &KindTable) -> KindShards {
+fn kind_shards(kind: &str, table: &KindTable, labels: Vec<String>) -> KindShards {
     let hosts = table.hosts.iter().map(|(node, host)| HostShards {
         node: *node,
         version: host.offer.version.clone(),
@@ -102,6 +104,7 @@ fn kind_shards(kind: &str, table: &KindTable) -> KindShards {
         kind: kind.to_owned(),
         hosts: hosts.collect(),
         free: usize::from(SHARDS) - table.claims.len(),
+        labels,
     }
 }
 
@@ -114,10 +117,12 @@ impl EntityRuntime {
     pub async fn placement(&self) -> Result<EntityPlacement, Error> {
         let table = self.read_table().await?;
         let hosted = table.kinds.iter().filter(|(_, kind)| !kind.hosts.is_empty());
+        let shards =
+            hosted.map(|(kind, hosts)| kind_shards(kind, hosts, self.label_names(&table, kind)));
         Ok(EntityPlacement {
             store: table.marker.as_ref().map(|(marker, _)| marker.name.clone()),
             is_copying: table.is_copying,
-            kinds: hosted.map(|(kind, table)| kind_shards(kind, table)).collect(),
+            kinds: shards.collect(),
             moves: self
                 .0
                 .directory
@@ -282,5 +287,14 @@ impl EntityRuntime {
     #[must_use]
     pub fn store_problem(&self) -> Option<String> {
         self.0.condition.lock().problem()
+    }
+
+    fn label_names(&self, table: &PlacementTable, kind: &str) -> Vec<String> {
+        let hosted = self.0.kinds.read().get(kind).cloned();
+        let mut versions = hosted.map(|it| it.behavior.label_versions()).unwrap_or_default();
+        if let Some(complete) = table.labels.get(kind) {
+            versions.extend(complete.versions.clone());
+        }
+        versions.into_keys().collect()
     }
 }

@@ -7,6 +7,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 use macula_platform_store::kv::limits::PAGE_MAX;
 
+use super::entries::StoredCollection;
 use crate::address::{EntityAddress, EntityAddressInternals as _};
 use crate::error::Error;
 use crate::limits::{PAGE_ROWS, millis};
@@ -26,6 +27,8 @@ const KINDS_MAX: usize = 1_000;
 pub struct StoredEntity {
     /// The state, in MessagePack. From version 2 on, the value is inside a map such as `{"macula.v2": VALUE}`.
     pub state: Option<Bytes>,
+    /// Logs and maps to which the state refers.
+    pub collections: Vec<StoredCollection>,
     /// The reminders.
     pub reminders: Vec<StoredReminder>,
     /// Time at which the entity is deleted.
@@ -124,6 +127,7 @@ impl StoredEntity {
         let inbox = rows::inbox(address);
         let messages = store.range(inbox.clone(), rows::end_of(&inbox), PAGE_ROWS).await?.rows;
 
+        let collections = StoredCollection::all_of(&record);
         let failure = |work| record.failures.get(&work).and_then(StoredFailure::new);
         let reminders = record.reminders.into_iter().map(|(name, reminder)| StoredReminder {
             failure: failure(reminder.work(&name)),
@@ -151,6 +155,7 @@ impl StoredEntity {
 
         Ok(Self {
             state: record.state,
+            collections,
             reminders: reminders.collect(),
             expires_ms: record.expires_ms,
             inbox: inbox.collect(),

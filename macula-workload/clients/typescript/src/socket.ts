@@ -140,6 +140,12 @@ export class Socket {
     const token = await tokens.get(needsFreshToken);
     if (this.closed) return;
 
+    if (!this.attempt.WebSocket && typeof WebSocket === "undefined") {
+      throw new Error(
+        "no global WebSocket exists: use Node.js 22, install macula-client, or pass the option `WebSocket`",
+      );
+    }
+
     this.dialedAt = performance.now();
     this.limitHandshake();
     const wire: WebSocketLike = new (this.attempt.WebSocket ?? WebSocket)(this.url, "macula.v1");

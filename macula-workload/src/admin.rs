@@ -22,6 +22,10 @@ pub use macula_workload_operations::admin::{
     WITHIN_MAX, nodes, op, txn,
 };
 
+// State of gateways, which their crate reports.
+#[doc(hidden)]
+pub use macula_workload_operations::admin::gateways;
+
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
 pub use macula_workload_operations::admin::fuzz;

@@ -59,6 +59,7 @@ use macula_platform::kv::Kv;
 use macula_platform::registers::Registers;
 use macula_platform::singleton::Singleton;
 use macula_platform::tier::Platform;
+use macula_workload_operations::admin::gateways::NodeGateways;
 use macula_workload_operations::admin::{self, http};
 use macula_workload_operations::drain::NodeDrain;
 use macula_workload_operations::health::{Health, HealthCheck};
@@ -187,6 +188,7 @@ impl Builder {
             workload,
             config,
             reloader,
+            gateways: context.gateways,
             health: context.health,
             drain: context.drain,
             runtime,
@@ -397,6 +399,7 @@ struct RunningNode {
     /// Configuration with which the node has started.
     config: Arc<Config>,
     reloader: Arc<Reloader>,
+    gateways: NodeGateways,
     health: HealthCheck,
     drain: NodeDrain,
     runtime: NodeRuntime,
@@ -506,6 +509,12 @@ impl Node {
     #[doc(hidden)]
     pub fn infrastructure(&self) -> &Infrastructure {
         &self.0.infrastructure
+    }
+
+    /// Returns the list in which a gateway registers itself for the admin interfaces.
+    #[doc(hidden)]
+    pub fn gateways(&self) -> &NodeGateways {
+        &self.0.gateways
     }
 
     /// Returns the network of this node: members, connections, access rules and the DHT.

@@ -124,8 +124,7 @@ impl User {
     }
 
     pub(crate) fn decode(encoded: Option<Arc<str>>) -> Result<Self> {
-        let reason =
-            "the request has no user: only a call through a gateway or with `user` has one";
+        let reason = "the request has no user: only a call through a gateway or with `user` has one, which is `--user` for the command";
         let encoded =
             encoded.ok_or_else(|| Error::Subsystem(ErrorCode::Unauthenticated, reason.into()))?;
         let profile = json_scan::parse(encoded.as_bytes()).map_err(invalid)?;

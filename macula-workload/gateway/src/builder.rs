@@ -21,7 +21,6 @@ use crate::route::{ClientStreamRequest, ListedQueue, PriorityRuleFn, RouteContex
 use crate::schema::{self, RouteTypes, SchemaOfType};
 use crate::shared::{GatewayListing, Shared};
 use crate::topics::{TopicRoute, requested_topic};
-use crate::views::ViewTable;
 use crate::{http, json, work};
 
 /// List of the requests, views, topics and queues that clients may use. The [crate](crate) has an example with entities.
@@ -173,7 +172,7 @@ impl Gateway {
         let route = self.add(&["views", E::KIND, R::name()], params, schema_of::<R::Reply>());
         self.refuse_if(R::IS_PRIVATE, &route, "is private");
 
-        let views = ViewTable::default();
+        let views = self.listing.views.entry(route.clone()).or_default().clone();
         self.listing.streams.insert(
             route,
             Box::new(move |cx, open| {
@@ -202,7 +201,7 @@ impl Gateway {
         let route = self.add(&["presence", E::KIND], Some(value), list);
         self.notices.entry(E::KIND).or_default();
 
-        let lists = ViewTable::default();
+        let lists = self.listing.views.entry(route.clone()).or_default().clone();
         self.listing.streams.insert(
             route,
             Box::new(move |cx, open| {
@@ -525,11 +524,12 @@ impl Gateway {
             route.subscribe(&cx).await?;
         }
 
-        let shared = Shared::start(cx, listing, hook);
+        let shared = Arc::new(Shared::start(cx, listing, hook));
         for topic in disconnect_topics {
             shared.sockets.disconnect_on(node, &topic).await?;
         }
-        Ok(shared.into())
+        node.gateways().insert(Arc::<Shared>::downgrade(&shared));
+        Ok(shared)
     }
 
     fn add_procedure<Q, R>(

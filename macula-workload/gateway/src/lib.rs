@@ -123,6 +123,7 @@ mod guests;
 #[doc(hidden)]
 pub mod harness;
 mod http;
+mod inspection;
 mod jobs;
 mod json;
 #[cfg(feature = "jwt")]
@@ -168,5 +169,8 @@ pub use presence::spawn_presence;
 #[doc = include_str!("../../../docs/gateway.md")]
 #[doc = include_str!("../../../docs/gateway-identity.md")]
 #[doc = include_str!("../../../docs/gateway-presence.md")]
+#[doc = include_str!("../../../docs/recipe-agent.md")]
+#[doc = include_str!("../../../docs/recipe-chat.md")]
+#[doc = include_str!("../../../docs/recipe-webhook.md")]
 #[derive(Debug)]
 pub struct GatewayManual;

@@ -24,6 +24,7 @@ use crate::route::{AllowedStream, ClientStreamRequest, RouteContext};
 use crate::sockets::UserSockets;
 use crate::topics::requested_topic;
 use crate::usage::{GatewayUsage, UsageCounter, UsagePermit};
+use crate::views::ViewTable;
 
 /// Memory of a decoded body for which its call counts once more, in bytes.
 const CALL_UNIT_LEN: usize = 16 << 10;
@@ -48,6 +49,8 @@ pub(crate) type StreamRouteFn = Box<
 pub(crate) struct GatewayListing {
     pub(crate) calls: BTreeMap<String, CallRouteFn>,
     pub(crate) streams: BTreeMap<String, StreamRouteFn>,
+    /// Open views of each route that has them.
+    pub(crate) views: BTreeMap<String, ViewTable>,
     pub(crate) origins: ListedOrigins,
 }
 
@@ -61,6 +64,7 @@ pub(crate) struct Shared {
     pub(crate) user_rates: ClientRates<String>,
     pub(crate) phase: watch::Receiver<GatewayPhase>,
     pub(crate) updates: metrics::Counter,
+    pub(crate) views: BTreeMap<String, ViewTable>,
     calls: BTreeMap<String, MeteredRoute>,
     streams: BTreeMap<String, StreamRouteFn>,
 }
@@ -85,7 +89,7 @@ impl Shared {
         authenticator: Box<dyn Authenticator>,
     ) -> Self {
         crate::metrics::describe();
-        let GatewayListing { calls, streams, origins } = listing;
+        let GatewayListing { calls, streams, views, origins } = listing;
         let calls = calls.into_iter().map(|(route, allow)| {
             let succeeded = metrics::counter!(CALLS, "route" => route.clone(), "code" => "ok");
             let duration = metrics::histogram!(CALL_DURATION, "route" => route.clone());
@@ -105,9 +109,14 @@ impl Shared {
             sockets: Arc::default(),
             phase,
             updates: metrics::counter!(UPDATES),
+            views,
             calls: calls.collect(),
             streams,
         }
+    }
+
+    pub(crate) fn routes(&self) -> impl Iterator<Item = &str> {
+        self.calls.keys().chain(self.streams.keys()).map(String::as_str)
     }
 
     /// Returns true if a route of calls begins with this group.

@@ -83,6 +83,18 @@ impl UsageCounter {
         self.state.lock().total
     }
 
+    pub(crate) const fn max(&self) -> usize {
+        self.node_limit.max
+    }
+
+    pub(crate) fn user_count(&self) -> usize {
+        self.state.lock().users.len()
+    }
+
+    pub(crate) fn by_user(&self) -> HashMap<String, usize> {
+        self.state.lock().users.clone()
+    }
+
     /// Counts units for the node, before their user is known.
     pub(crate) fn take(self: &Arc<Self>, units: usize) -> ClientResult<UsagePermit> {
         let total = &mut self.state.lock().total;

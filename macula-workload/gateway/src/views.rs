@@ -142,6 +142,13 @@ impl ViewTable {
         ViewStream { request, frames: joined.boxed().flatten_stream().boxed(), cursor: progress }
     }
 
+    /// Returns the entity of each open view, with the number of its streams. Each stream holds one reference to its view.
+    pub(crate) fn followers(&self) -> Vec<(EntityAddress, usize)> {
+        let views = self.0.lock();
+        let counts = views.iter().map(|(key, view)| (key.entity.clone(), view.strong_count()));
+        counts.filter(|(_, followers)| *followers > 0).collect()
+    }
+
     fn get_or_start(
         &self,
         key: GatewayViewKey,

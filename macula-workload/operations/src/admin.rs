@@ -12,6 +12,7 @@ mod context;
 mod dispatch;
 mod download;
 mod failure;
+pub mod gateways;
 #[cfg(feature = "harness")]
 pub mod harness;
 pub mod http;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use macula_workload::{Config, Node, pubsub};
 
 pub(crate) use self::fixtures::*;
+use crate::admin::gateways::NodeGateways;
 use crate::admin::{AdminEndpointAddress, AdminLimits, NodeContext};
 use crate::drain::NodeDrain;
 use crate::health::{HealthCheck, ReportedFindings};
@@ -39,6 +40,7 @@ pub(crate) fn context_of(node: &Node) -> NodeContext {
         crdts: parts.crdts,
         entities: parts.entities,
         jobs: parts.jobs,
+        gateways: NodeGateways::default(),
         tree: parts.tree,
         started_at: parts.started_at,
     }

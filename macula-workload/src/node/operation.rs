@@ -12,6 +12,7 @@ use macula_infra::mesh::Mesh;
 use macula_platform::entity::{EntityRuntime, EntityRuntimeInternals as _};
 use macula_platform::jobs::Jobs;
 use macula_platform::tier::Platform;
+use macula_workload_operations::admin::gateways::NodeGateways;
 use macula_workload_operations::admin::{
     self, AdminEndpointAddress, AdminLimits, NodeContext, http,
 };
@@ -99,6 +100,7 @@ impl AdminInterfaces {
             crdts: platform.types.crdts.clone(),
             entities: entities.clone(),
             jobs: jobs.clone(),
+            gateways: NodeGateways::default(),
             drain: NodeDrain::new(mesh, consensus, &platform.types.crdts, &tree),
             tree,
             health,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use macula_core::escape;
-use macula_workload::admin::op::job::{JobFields, JobListPage, SELECTORS};
+use macula_workload::admin::op::job::{JobFields, JobHistoryFields, JobListPage, SELECTORS};
 use macula_workload::admin::op::{self, job_queue::QueueFields};
 use macula_workload::health::FindingKind;
 use serde_json::{Value, json};
@@ -185,8 +185,9 @@ pub(super) fn run(command: JobCommand) -> Result<(), CommandFailure> {
             found.print(&target, |queue| queue_with_options(queue))
         }
         JobCommand::Show { of: QueueArgs { queue, target }, id } => {
-            let text =
-                |job: &JobFields| report(&headline(job), &details(&row(job), &JOB_DETAILS), "");
+            let text = |job: &JobFields| {
+                report(&headline(job), &details(&row(job), &JOB_DETAILS), &history(job))
+            };
             let page = query(&target, op::JobList { queue, id, ..op::JobList::default() })?;
             page.print(&target, |page| page.jobs.iter().map(text).collect())
         }
@@ -341,10 +342,15 @@ fn headline(job: &JobFields) -> String {
     }
 }
 
+fn history(job: &JobFields) -> String {
+    let row = |entry: &JobHistoryFields| json!({ "time": time(entry.at_ms / 1_000), "event": entry.kind, "node": entry.node_name.as_ref().or(entry.node.as_ref()), "error": entry.error });
+    table(&["time", "event", "node", "error"], &Vec::from_iter(job.history.iter().map(row)))
+}
+
 fn row(job: &JobFields) -> Value {
     json!({
         "id": job.id, "state": job.state, "due": time(job.due_ms / 1_000), "key": job.key,
         "priority": job.priority, "attempts": job.attempts, "error": job.error, "report_to": job.report_to,
-        "node": job.node, "started": job.started_ms.map(|ms| time(ms / 1_000)), "cancelling": job.cancelling.then_some(true),
+        "node": job.node_name.as_ref().or(job.node.as_ref()), "started": job.started_ms.map(|ms| time(ms / 1_000)), "cancelling": job.cancelling.then_some(true),
     })
 }

@@ -1,121 +1,320 @@
-//! The console in a real browser: it shows failures, acts, and outlives a restart of its node.
+//! The console in a real browser: what its pages show of a program, and what their actions do to it.
 
-use std::net::TcpListener;
-use std::path::Path;
+mod program;
+mod tab;
 
+use std::net::TcpStream;
+
+use macula_workload::job::JobState;
+use macula_workload::path::{ChildId, Path};
 use macula_workload::prelude::*;
-use macula_workload::{Config, path::ChildId};
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use serde_json::json;
+use serde_json::{Value, json};
 use test_needs::needs;
 
-use super::browser::Browser;
-use super::{Folders, HANG_TIMEOUT, Polling, http};
+use program::{Chat, ConsoleProgram, HOSTILE, Mail, Order, Puppet};
+use tab::{ConsoleTab, ENTER, ESCAPE, TAB};
 
-/// Actor that fails on request.
-struct Fragile;
+use super::{Folders, http, run, text, until};
 
-impl Actor for Fragile {
-    type Msg = String;
-    type State = ();
-    type Arguments = ();
+#[needs(chromedriver)]
+#[test]
+fn console_asks_for_tokens_names_failures_and_outlives_its_node() {
+    let folders = Folders::new("console");
+    let program = ConsoleProgram::start(&folders);
+    let tab = ConsoleTab::without_token(&folders, &program, "#/actors/workload/fragile");
 
-    async fn pre_start(&self, _: ActorRef<String>, (): ()) -> Result<(), ActorProcessingErr> {
-        Ok(())
-    }
+    // A token that may only read shows the page, and has to be replaced for an action.
+    tab.enter_token("needs a token", &program.token("reader.token"));
+    tab.shows("#node-name", "a");
+    tab.shows("#actor", "Incarnation\n1");
+    tab.click("main", "Restart");
+    tab.confirm("The state in memory is lost");
+    tab.shows("#token-dialog", "lacks the scope \"operate\"");
+    assert_eq!(program.fragile.incarnation(), 1);
+    tab.enter_token("has refused this action", &program.token("admin.token"));
+    tab.shows("#actor", "Incarnation\n2");
+    // The browser logs each refused request.
+    assert!(tab.errors().iter().all(|error| error.contains("401") || error.contains("403")));
 
-    async fn handle(
-        &self,
-        _: ActorRef<String>,
-        reason: String,
-        (): &mut (),
-    ) -> Result<(), ActorProcessingErr> {
-        Err(reason.into())
-    }
-}
+    tab.open("#/events?show=audit");
+    tab.shows("#audit", "restart actor\npath=workload/fragile");
+    tab.shows("#denials", "lacks the scope");
 
-/// Starts a node with an actor that can fail, and an endpoint at this address.
-async fn start(folders: &Folders, listen: &str) -> (Node, Handle<String>) {
-    let sets = [format!("admin.listen={listen}"), "transport.listen=127.0.0.1:0".to_owned()];
-    let config = Config::load(Some(Path::new(&folders.configuration("a"))), [], &sets).unwrap();
-    let node = Node::builder().config(config).start().await.unwrap();
-    let fragile = Worker::new("fragile", || (Fragile, ())).unwrap();
-    let handle = node.spawn(fragile).await.unwrap();
-    (node, handle)
+    // Characters that would change the order of the text are shown as escapes.
+    program.fragile.cast(Order::Fail("the disk is\u{202e} on fire".to_owned())).unwrap();
+    tab.open("#/");
+    tab.shows("#failures", r"the disk is\u{202e} on fire");
+
+    let replicator = program.node.supervisor(Path::parse("platform/replicator").unwrap()).unwrap();
+    program.wait(replicator.terminate_child(ChildId::new("crdt").unwrap())).unwrap();
+    tab.shows("#notice", "platform/replicator/crdt is down");
+    tab.click("#actors-summary", "platform/replicator/crdt is down");
+    tab.shows(".heading", "down");
+    assert_eq!(tab.errors(), Vec::<String>::new());
+
+    let address = program.stop();
+    tab.shows("#ready", "disconnected");
+    let program = ConsoleProgram::start_at(&folders, address);
+    tab.shows(".heading", "running");
+    tab.open("#/events");
+    tab.shows("#events", "the node has restarted");
+    program.stop();
 }
 
 #[needs(chromedriver)]
 #[test]
-fn console_shows_crash_restarts_actor_and_reconnects_to_restarted_node() {
-    let folders = Folders::new("console");
-    folders.init("a", None);
-    let browser = Browser::start(&folders.path);
-    drop(macula_workload::telemetry::install());
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let listen = format!(
-        "127.0.0.1:{}",
-        TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
-    );
-    let (node, fragile) = runtime.block_on(start(&folders, &listen));
-    Polling::new(HANG_TIMEOUT).until("the node is ready", || {
-        let response = http::ask(&listen, "GET", "/readyz", &[], "");
-        if response.status == 200 { Ok(()) } else { Err(response.body) }
+fn console_sorts_actors_and_stops_one_by_keyboard() {
+    let folders = Folders::new("console-actors");
+    let program = ConsoleProgram::start(&folders);
+    let crowd = program.spawn_crowd(120);
+    crowd[77].cast(Order::Hang).unwrap();
+    for _ in 0..5 {
+        crowd[77].cast(Order::Rest).unwrap();
+    }
+    crowd[99].cast(Order::Spin).unwrap();
+
+    let tab = ConsoleTab::start(&folders, &program, "#/actors");
+    tab.click("#actors", "crowd");
+    tab.shows("#actors", "1 to 50 of 120 actors");
+    tab.click("#actors", "Next page");
+    tab.shows("#actors", "51 to 100 of 120 actors");
+
+    tab.click("#actors thead", "Mailbox");
+    tab.shows("#actors tbody tr", "n77\trunning\t5\t");
+    tab.click("#actors thead", "Messages/s");
+    tab.shows("#actors tbody tr", "n99\t");
+    tab.search("contains", "n11");
+    tab.shows("#actors", "11 actors");
+
+    // The focus starts at the content of a new page, and on the harmless button of a question.
+    tab.open("#/actors/workload/fragile");
+    tab.tab_to("Stop");
+    tab.press(&[ENTER]);
+    tab.shows("#action-dialog", "only the program can start it again");
+    tab.press(&[ENTER]);
+    tab.press_when_focused("Stop", &[ENTER]);
+    tab.press_when_focused("Go back", &[ESCAPE]);
+    tab.press_when_focused("Stop", &[ENTER]);
+    assert_eq!(program.audit(), Vec::<String>::new());
+
+    tab.press_when_focused("Go back", &[TAB, ENTER]);
+    tab.shows("#outcome", "workload/fragile has stopped");
+    tab.lacks("#actors", "fragile");
+    assert_eq!(program.audit(), ["stop_actor path=workload/fragile"]);
+    assert_eq!(tab.errors(), Vec::<String>::new());
+    program.kill();
+}
+
+#[needs(slow_tier, chromedriver)]
+#[test]
+fn console_reads_only_one_page_of_100_000_actors() {
+    let folders = Folders::new("console-crowd");
+    let program = ConsoleProgram::start(&folders);
+    let crowd = program.spawn_crowd(100_000);
+    crowd[76_543].cast(Order::Hang).unwrap();
+    crowd[76_543].cast(Order::Rest).unwrap();
+
+    let tab = ConsoleTab::start(&folders, &program, "#/actors?sort=mailbox&contains=crowd/");
+    tab.shows("#actors", "1 to 50 of 100,000 actors");
+    tab.shows("#actors tbody tr", "crowd/n76543\t");
+
+    let sizes = "performance.getEntriesByType('resource').map((entry) => entry.decodedBodySize)";
+    let largest = tab.run(&format!("return Math.max(...{sizes})")).as_u64().unwrap();
+    assert!(largest < 1 << 20, "a response has {largest} bytes");
+    program.kill();
+}
+
+#[needs(chromedriver)]
+#[test]
+fn console_finds_repairs_and_deletes_entities() {
+    let folders = Folders::new("console-entities");
+    let program = ConsoleProgram::start(&folders);
+    let chat = |id: &str| program.node.entity::<Chat>(id);
+    program.wait(async {
+        for number in 0..30 {
+            chat(&format!("acme/{number:02}")).say("ada".into(), "hello".into()).await.unwrap();
+            chat(HOSTILE)
+                .say(format!("user {number:02}"), format!("{HOSTILE} {number}"))
+                .await
+                .unwrap();
+        }
+        chat(HOSTILE).escalate().await.unwrap();
     });
-    let token = std::fs::read_to_string(folders.path.join("a/admin.token")).unwrap();
-    browser.command("url", &json!({ "url": format!("http://{listen}/console") }));
-    // The browser does not wait for the page, so its elements may not exist yet.
-    browser.until("document.querySelector('#token-dialog')?.open");
-    browser.run(&format!(
-        "document.querySelector('#token-input').value = '{}'; document.querySelector('#token-dialog .primary').click()",
-        token.trim()
-    ));
-    browser.until("document.querySelector('#ready')?.textContent === 'ready'");
-    // The refusal of the first request is an error in the log of the browser.
-    assert_eq!(browser.errors().len(), 1);
-    // The address of `macula console` has the token.
-    browser.run("sessionStorage.clear(); window.isOld = true");
-    browser.command(
-        "url",
-        &json!({ "url": format!("http://{listen}/console?again#token={}", token.trim()) }),
-    );
-    browser.until("!window.isOld && document.querySelector('#token')?.hidden");
-    browser.until("document.querySelector('#ready')?.textContent === 'ready'");
-    browser.until("document.querySelector('#tree').innerText.includes('fragile')");
-    browser.picture("healthy");
 
-    // Characters that would change the order of the text are shown as escapes.
-    fragile.cast("the disk is\u{202e} on fire".to_owned()).unwrap();
-    browser.until(
-        "document.querySelector('#events').innerText.includes('the disk is\\\\u{202e} on fire')",
-    );
-    browser.until("[...document.querySelectorAll('.row')].some((row) => row.dataset.path === 'workload/fragile' && row.innerText.includes('↻ 1'))");
+    // The command takes a value as the console and `--rows` show it.
+    let found = run(&folders, "a", &["entity", "find", "chat", "status", "acme,open"]);
+    assert!(text(&found.stdout).starts_with("30 entities"), "{found:?}");
 
-    // A click on the actor, and one on the button that restarts it.
-    let before = fragile.incarnation();
-    // The supervisors of Macula itself are closed.
-    browser.until("[...document.querySelectorAll('.row')].every((row) => !/^(infrastructure|platform)[/]/.test(row.dataset.path))");
-    browser.run("document.querySelector('.row[data-path=\"workload/fragile\"]').click()");
-    browser.until("document.querySelector('#actor h3')?.textContent === 'workload/fragile'");
-    browser.run("document.querySelector('#actor button.primary').click()");
-    assert_eq!(runtime.block_on(fragile.wait_restarted(before)), Some(before + 1));
-    browser.until(&format!(
-        "document.querySelector('#actor').innerText.includes('Incarnation\\n{}')",
-        before + 1
-    ));
-    assert_eq!(browser.errors(), Vec::<String>::new());
+    let tab = ConsoleTab::start(&folders, &program, "#/entities");
+    tab.click("#kinds", "chat");
+    tab.shows("#entities", "20 on this page");
+    tab.click("#entities", "Next page");
+    tab.shows("#entities", "acme/29");
+    tab.search("prefix", "acme/1");
+    tab.shows("#entities", "10 on this page");
 
-    // A subsystem that is down is named.
-    let parent = Path::new("platform/replicator").to_str().unwrap();
-    let replicator = node.supervisor(macula_workload::path::Path::parse(parent).unwrap()).unwrap();
-    runtime.block_on(replicator.terminate_child(ChildId::new("crdt").unwrap())).unwrap();
-    browser.until(
-        "document.querySelector('#notice').innerText.includes('platform/replicator/crdt is down')",
-    );
-    browser.picture("failing");
+    tab.click(".tabs", "By status");
+    tab.search("value", "acme,escalated");
+    tab.shows("#entities", "1 on this page");
+    tab.shows("#entities tbody", "1 message, 1 reminder");
+    tab.run("document.querySelector('#entities tbody a').click()");
+    tab.shows("h1", r"<img src=x onerror=alert(1)>/%41?#\u{202e}");
+    tab.shows("#state", "Host\na");
+    tab.shows("#state", r#""budget": "18446744073709551615""#);
 
-    runtime.block_on(node.shutdown()).unwrap();
-    browser.until("document.querySelector('#ready').textContent === 'disconnected'");
-    let (node, _fragile) = runtime.block_on(start(&folders, &listen));
-    browser.until("document.querySelector('#ready').textContent === 'ready'");
-    runtime.block_on(node.shutdown()).unwrap();
+    // A log opens at its end, and a map at its beginning.
+    tab.shows("#collection tbody tr", "5\t");
+    tab.click("#collection", "Previous page");
+    tab.shows("#collection tbody tr", "0\t");
+    tab.click("#collection", "members");
+    tab.shows("#collection tbody tr", "\"user 00\"");
+    tab.click("#collection", "Next page");
+    tab.shows("#collection tbody tr", "\"user 25\"");
+    assert_eq!(tab.run("return document.querySelectorAll('img').length"), 0);
+
+    tab.shows("#waiting", "attempt 1: ");
+    tab.act("#waiting", "Retry now", "without waiting for their back-off", "will run now");
+    tab.shows("#waiting", "attempt 2: ");
+    tab.act("#waiting", "Remove", "will never get this reminder", "reminder close was removed");
+    tab.lacks("#waiting", "reminder close");
+    tab.act("#waiting", "Remove", "will never handle the message", "The message was removed");
+    tab.shows("#waiting", "No work waits");
+
+    tab.act(".heading", "Delete", "60 entries in collections", "was deleted");
+    tab.shows("h1", "chat");
+    assert_eq!(program.wait(chat(HOSTILE).length()).unwrap(), 0);
+    assert_eq!(program.wait(chat("acme/00").length()).unwrap(), 1);
+
+    let actions = program.audit();
+    let names = Vec::from_iter(actions.iter().map(|action| action.split(' ').next().unwrap()));
+    assert_eq!(names, ["entity_retry", "entity_forget", "entity_drop", "entity_erase"]);
+    assert_eq!(tab.errors(), Vec::<String>::new());
+    program.stop();
+}
+
+#[needs(chromedriver)]
+#[test]
+fn console_filters_and_changes_jobs_and_shows_their_history() {
+    let folders = Folders::new("console-jobs");
+    let program = ConsoleProgram::start(&folders);
+    let enqueue = |to: &str| program.wait(program.node.enqueue(&Mail(to.to_owned()))).unwrap().id;
+    let state_of = |id: &str| {
+        let job = program.wait(program.node.jobs().queue("mail").get(id)).unwrap();
+        job.map(|job| job.state)
+    };
+    let bounced = [enqueue("bounces 1"), enqueue("bounces 2")];
+    let hostile = enqueue(HOSTILE);
+    let hanging = enqueue("hangs");
+
+    let tab = ConsoleTab::start(&folders, &program, "#/jobs");
+    tab.shows("#queues", "has 3 dead letters");
+    tab.shows("#schedules", "Europe/Berlin");
+    tab.click("#queues", "mail");
+    tab.shows("#jobs", "on a");
+    tab.click("#jobs", &hostile);
+    tab.shows("#history", "An attempt failed\ta\tattempt 1: no mailbox <img");
+    tab.shows("#history", "An attempt failed\ta\tattempt 2: no mailbox <img");
+    let shown = text(&run(&folders, "a", &["job", "show", "mail", &hostile]).stdout);
+    assert!(shown.contains("attempt 1: no mailbox"), "{shown}");
+    tab.act(".heading", "Delete", "can never be retried", "was deleted");
+    assert_ne!(state_of(&hostile), Some(JobState::Dead));
+
+    tab.open("#/jobs/mail?state=running");
+    tab.act("#jobs tbody", "Cancel", "A running handler is stopped", "was cancelled");
+    until("the job is cancelled", || state_of(&hanging) == Some(JobState::Cancelled));
+
+    // In a paused queue, a retried job stays ready.
+    tab.act(".heading", "Pause", "No further job starts", "is paused");
+    tab.click(".tabs", "Dead 2");
+    tab.search("error", "bounces 2");
+    tab.lacks("#jobs", &bounced[0]);
+    tab.act("#jobs", "Retry all", "Retry 1 dead job of mail?", "1 job was retried");
+    assert_eq!(state_of(&bounced[0]), Some(JobState::Dead));
+    assert_eq!(state_of(&bounced[1]), Some(JobState::Ready));
+
+    tab.act(".heading", "Resume", "Ready now: 1", "runs again");
+    tab.search("id", &bounced[1]);
+    tab.shows("#history", "An operator retried the job");
+    tab.shows("#history", "Became a dead letter");
+
+    let changes = program.audit().into_iter().filter(|action| !action.contains("dry_run"));
+    assert_eq!(changes.count(), 5);
+    assert_eq!(tab.errors(), Vec::<String>::new());
+    program.stop();
+}
+
+#[needs(chromedriver)]
+#[test]
+fn console_shows_users_of_the_gateway_and_fits_a_phone() {
+    let folders = Folders::new("console-gateway");
+    let program = ConsoleProgram::start(&folders);
+    let ada = [follow(&program, "ada"), follow(&program, "ada")];
+    let _hostile = follow(&program, HOSTILE);
+    for (request, status) in [("Escalate", 200), ("Unlisted", 403)] {
+        let path = format!("/entities/chat/{request}/{}", "long".repeat(60));
+        let response =
+            http::ask(&program.gateway, "POST", &path, &[("authorization", "Bearer ada")], "");
+        assert_eq!(response.status, status, "{}", response.body);
+    }
+    let job = program.wait(program.node.enqueue(&Mail("long".repeat(200)))).unwrap().id;
+
+    let tab = ConsoleTab::start(&folders, &program, "#/gateway");
+    tab.shows("#usage-0", "Users\n2\nSockets\n3 of");
+    tab.shows("#users tbody tr", "ada\t2\t2\t0");
+    tab.shows("#views", "lobby\tviews/chat/Length\t3");
+    tab.shows("#routes", "entities/chat/Escalate\t1\t");
+    tab.shows("#routes", "1 forbidden");
+    drop(ada);
+    tab.shows("#views", "lobby\tviews/chat/Length\t1");
+    tab.lacks("#users", "ada");
+
+    // The ids of users are data, which a token for the state of the node may not read.
+    let reader = format!("Bearer {}", program.token("reader.token"));
+    let status_of =
+        |path| http::ask(&program.admin, "GET", path, &[("authorization", &reader)], "").status;
+    assert_eq!(["/api/v1/gateways", "/api/v1/gateway-clients"].map(status_of), [200, 403]);
+
+    tab.use_phone();
+    for (address, selector) in [
+        ("#/", "#failures"),
+        ("#/actors", "#actors"),
+        ("#/actors/workload/fragile", "#policy"),
+        ("#/entities", "#kinds"),
+        ("#/entities/chat", "#entities"),
+        (&format!("#/entities/chat/{}", "long".repeat(60)), "#waiting"),
+        ("#/jobs", "#queues"),
+        ("#/jobs/mail", "#jobs"),
+        (&format!("#/jobs/mail/{job}"), "#history"),
+        ("#/gateway", "#routes"),
+        ("#/cluster", "#voters"),
+        ("#/events?show=audit", "#denials"),
+    ] {
+        tab.open(address);
+        tab.shows(selector, "");
+        let beyond = "[...document.querySelectorAll('header *, main *')]
+            .filter((element) => element.getBoundingClientRect().right > document.documentElement.clientWidth)";
+        let beyond =
+            tab.run(&format!("return {beyond}.map((element) => element.outerHTML.slice(0, 200))"));
+        assert_eq!(beyond, json!([]), "{address} is too wide");
+    }
+    assert_eq!(tab.errors(), Vec::<String>::new());
+    program.stop();
+}
+
+/// Opens a socket of a user, which follows one view.
+fn follow(program: &ConsoleProgram, user: &str) -> tungstenite::WebSocket<TcpStream> {
+    let mut socket = http::websocket(&program.gateway).unwrap();
+    let session = format!("{:032x}", socket.get_ref().local_addr().unwrap().port());
+
+    let frames: [Value; 2] = [
+        json!({ "type": "hello", "token": user, "session": session, "socket": 1, "revision": 2 }),
+        json!({ "type": "open", "id": 1, "route": "views/chat/Length", "to": "lobby" }),
+    ];
+    for frame in frames {
+        socket.send(frame.to_string().into()).unwrap();
+        let response: Value =
+            serde_json::from_str(socket.read().unwrap().to_text().unwrap()).unwrap();
+        assert_ne!(response["type"], "error", "{response}");
+    }
+    socket
 }

@@ -5,6 +5,11 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use serde_json::Value;
+use tungstenite::WebSocket;
+use tungstenite::protocol::Role;
+
+/// Time for which a read of a WebSocket waits.
+const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Response to a request, with status 0 if there was none.
 pub(super) struct Response {
@@ -35,6 +40,28 @@ pub(super) fn ask(
         "{method} {path} HTTP/1.1\r\n{headers}content-length: {len}\r\nconnection: close\r\n\r\n"
     );
     answer(address, &format!("{head}{body}")).unwrap_or(Response { status: 0, body: String::new() })
+}
+
+/// Opens the socket of a gateway.
+pub(super) fn websocket(address: &str) -> anyhow::Result<WebSocket<TcpStream>> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(FRAME_TIMEOUT))?;
+    stream.set_nodelay(true)?;
+    let request = format!(
+        "GET /socket HTTP/1.1\r\nhost: {address}\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+         sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\
+         sec-websocket-protocol: macula.v1\r\n\r\n"
+    );
+    stream.write_all(request.as_bytes())?;
+
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        let mut byte = [0_u8];
+        stream.read_exact(&mut byte)?;
+        head.push(char::from(byte[0]));
+    }
+    anyhow::ensure!(head.starts_with("HTTP/1.1 101"), "the gateway has refused a socket: {head:?}");
+    Ok(WebSocket::from_raw_socket(stream, Role::Client, None))
 }
 
 fn answer(address: &str, request: &str) -> Option<Response> {

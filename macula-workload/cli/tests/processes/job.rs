@@ -1,4 +1,4 @@
-//! `macula job`, the same over HTTP, and queues in findings, metrics and the console.
+//! `macula job`, the same over HTTP, and queues in findings and metrics.
 
 use std::io::Write as _;
 
@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use test_needs::needs;
 
 use super::advice::advised;
-use super::browser::Browser;
 use super::endpoint::Endpoint;
 use super::health::until_found;
 use super::{Folders, Running, http, run, text, this_test, until, until_done};
@@ -275,40 +274,4 @@ fn dead_letter_is_in_the_gauges_of_the_owner_and_in_the_doctor_of_any_node() {
     until("the finding about the owner", || doctor("a").contains("no node owns them"));
     job(&folders, "list", 0, "has 1 dead letter");
     a.stop();
-}
-
-#[needs(chromedriver)]
-#[test]
-fn console_shows_queues_dead_letters_schedules_and_an_entity() {
-    let folders = folders("job-console");
-    let (node, browser) = (start(&folders), Browser::start(&folders.path));
-    job(&folders, "add mail \"nobody\"", 0, "");
-    job(&folders, "add acme/mail {\"<b>\u{202e}\":18446744073709551615}", 0, "");
-    until_done(&folders, "a", &["entity", "call", "hot", "acme/1", "Work", "\"WriteAndRemind\""]);
-    let Endpoint { address, token } = Endpoint::of(&folders, "a");
-    browser.command("url", &json!({ "url": format!("http://{address}/console#token={token}") }));
-    let shows = |id: &str, part: &str| {
-        let element = format!("document.getElementById('{id}')");
-        browser.until(&format!(
-            "{element}?.checkVisibility() && {element}.innerText.includes({part:?})"
-        ));
-    };
-    shows("queues", "has 1 dead letter");
-    shows("schedules", "Europe/Berlin");
-    shows("jobs", "no such mailbox");
-    browser.run(
-        "const form = document.getElementById('entity-form');
-         form[0].value = 'hot'; form[1].value = 'acme/1'; form[2].click(); form.scrollIntoView()",
-    );
-    shows("entity-state", "\"writes\": 1");
-    shows("waiting", "reminder tomorrow (Work)");
-    browser.picture("jobs");
-    browser.run("document.querySelector('[title=\"ready jobs of acme/mail\"]').click()");
-    shows("jobs", r#"{"<b>\u{202e}":"18446744073709551615"}"#);
-    browser.run(
-        "const form = document.getElementById('jobs-form'); form[0].value = 'k'; form[2].click()",
-    );
-    shows("jobs", "No job matches");
-    assert_eq!(browser.errors(), Vec::<String>::new());
-    node.stop();
 }

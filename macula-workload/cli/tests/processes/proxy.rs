@@ -93,8 +93,11 @@ fn console_shows_events_and_acts_below_a_prefix() {
     let browser = Browser::start(&folders.path);
     browser.command("url", &json!({ "url": format!("http://{address}/removed/#token={token}") }));
     browser.until("document.querySelector('#ready')?.textContent === 'ready'");
-    browser.run("import('./console/api.js').then((api) => api.act('api/v1/tree/restart/platform/replicator/registers'))");
-    browser.until("document.querySelector('#events').innerText.includes('restart actor')");
+    browser.run(
+        "import('./console/api.js').then((api) => api.change('POST', ['tree', 'restart', 'platform/replicator/registers'], {}));
+         location.hash = '#/events'",
+    );
+    browser.until("document.querySelector('#events')?.innerText.includes('restart actor')");
     assert_eq!(browser.errors(), Vec::<String>::new());
 }
 

@@ -12,6 +12,7 @@ use macula_platform::entity::EntityRuntime;
 use macula_platform::jobs::Jobs;
 use parking_lot::Mutex;
 
+use super::gateways::NodeGateways;
 use super::limits::AdminLimits;
 use crate::drain::NodeDrain;
 use crate::health::HealthCheck;
@@ -50,6 +51,8 @@ pub struct NodeContext {
     pub entities: EntityRuntime,
     /// Queues of jobs.
     pub jobs: Jobs,
+    /// Gateways that the program has started.
+    pub gateways: NodeGateways,
     /// The node's supervision tree, once it has started.
     pub tree: Arc<OnceLock<Observer>>,
     /// Source of the node's health.

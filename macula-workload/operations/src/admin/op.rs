@@ -6,6 +6,7 @@
 
 #![expect(clippy::module_name_repetitions, reason = "the names are those of the OpenAPI document")]
 
+pub mod actors;
 pub mod crdt;
 pub mod dht;
 pub mod election;
@@ -15,6 +16,7 @@ pub mod entity_deletion;
 pub mod entity_repair;
 pub mod entity_store;
 pub mod fields;
+pub mod gateway;
 pub mod job;
 pub mod job_change;
 pub mod job_queue;
@@ -33,14 +35,16 @@ use fields::{
     variant_name,
 };
 
+pub use actors::ActorList;
 pub use crdt::{CrdtChange, CrdtGet, CrdtKeys, CrdtRelease, CrdtRetire, CrdtUpdate, CrdtWatch};
 pub use dht::{DhtGet, DhtLookup, DhtProviders, DhtPut, DhtTable};
 pub use election::{ElectionCampaign, ElectionList, ElectionObserve, ElectionResign};
 pub use entity::{EntityCopy, EntityFind, EntityInvoke, EntityKinds, EntityList, EntityWhere};
-pub use entity_data::{EntityExport, EntityGet, EntityWaiting};
+pub use entity_data::{EntityEntries, EntityExport, EntityGet, EntityWaiting};
 pub use entity_deletion::{EntityCountPrefix, EntityErase, EntityErasePrefix};
 pub use entity_repair::{EntityDelete, EntityDrop, EntityForget, EntityReplace, EntityRetry};
 pub use entity_store::{EntityAdopt, EntityDiagnose};
+pub use gateway::{GatewayClients, GatewayList};
 pub use job::{JobAdd, JobList};
 pub use job_change::JobChange;
 pub use job_queue::{QueueGet, QueueList, QueuePause, QueueRebuild, QueueRemove, QueueUnset};

@@ -6,8 +6,8 @@ use http::Method;
 use serde_json::Value;
 
 use super::op::{
-    self, crdt, dht, election, entity, entity_data, entity_deletion, entity_repair, entity_store,
-    job, job_change, job_queue, kv, mesh, node, raft, rpc, topics, tree,
+    self, actors, crdt, dht, election, entity, entity_data, entity_deletion, entity_repair,
+    entity_store, gateway, job, job_change, job_queue, kv, mesh, node, raft, rpc, topics, tree,
 };
 use super::operation::{Operation, OperationEntry, UnaryOperation};
 use super::scope::AdminScope;
@@ -22,7 +22,13 @@ impl OperationEntry {
     pub(super) fn is_own_state(&self) -> bool {
         matches!(
             self.command,
-            "status" | "tree" | "actor_policy" | "peers" | "connections" | "dht_table"
+            "status"
+                | "tree"
+                | "actor_list"
+                | "actor_policy"
+                | "peers"
+                | "connections"
+                | "dht_table"
         )
     }
 }
@@ -60,6 +66,7 @@ operations! {
     single NodeAudit        "audit"             Read    [GET "/audit"] -> node::AuditPage;
 
     single Tree             "tree"              Read    [GET "/tree"] reserve -> tree::TreeRoot;
+    single ActorList        "actor_list"        Read    [GET "/actors"] -> actors::ActorListPage;
     single ActorPolicy      "actor_policy"      Read    [GET "/tree/policy/{*path}"] -> tree::PolicyInEffect;
     single RestartActor     "restart_actor"     Operate [POST "/tree/restart/{*path}"] -> tree::RestartedActor;
     single StopActor        "stop_actor"        Operate [POST "/tree/stop/{*path}"] -> tree::StoppedActor;
@@ -125,6 +132,7 @@ operations! {
     single EntityList       "entity_list"       Data    [GET "/entities/{kind}"] -> entity::EntityIdPage;
     single EntityFind       "entity_find"       Data    [GET "/entity-labels/{kind}/{label}"] -> entity::FoundEntityPage;
     single EntityGet        "entity_get"        Data    [GET "/entities/{kind}/{*id}"] -> entity_data::EntityData;
+    single EntityEntries    "entity_entries"    Data    [GET "/entity-entries/{collection}/{kind}/{*id}"] -> entity_data::CollectionEntryPage;
     single EntityInvoke     "entity_call"       Data    [POST "/entities/{kind}/{*id}"] -> Value;
     single EntityWaiting    "entity_waiting"    Data    [GET "/entity-waiting/{kind}"] -> entity_data::WaitingEntityPage;
     single EntityExport     "entity_export"     Data    [GET "/entity-states/{kind}/{*id}"] -> Value;
@@ -149,4 +157,7 @@ operations! {
     single JobList          "job_list"          Data    [GET "/jobs/{*queue}"] -> job::JobListPage;
     single JobAdd           "job_add"           Data    [POST "/jobs/{*queue}"] -> job::AddedJob;
     single JobChange        "job_repair"        Operate [POST "/job-repairs/{repair}/{*queue}"] -> job_change::ChangedJobs;
+
+    single GatewayList      "gateway_list"      Read    [GET "/gateways"] -> gateway::GatewayStatusList;
+    single GatewayClients   "gateway_clients"   Data    [GET "/gateway-clients"] -> gateway::GatewayClientList;
 }

@@ -177,7 +177,7 @@ kinds! {
         /// The admin endpoint cannot listen at its address.
         AdminEndpointDown = "admin_endpoint_down", "admin", "set admin.listen to a free address";
         /// A queue that the node owns has dead letters.
-        DeadLetters = "dead_letters", "jobs", "`macula job list QUEUE --state dead` shows the errors; then run `macula job retry QUEUE --state dead` or `macula job delete QUEUE --state dead`";
+        DeadLetters = "dead_letters", "jobs", "`macula job list QUEUE --state dead` shows the errors; then run `macula job retry QUEUE --state dead`, or `macula job delete QUEUE --state dead` for jobs whose entities were told";
         /// A job in a queue that the node owns has waited for a worker for ten minutes.
         JobBacklog = "job_backlog", "jobs", "start nodes that handle the queue, or raise its limits; `macula job resume QUEUE` ends a pause";
         /// A queue that the node owns is near its maximum size.

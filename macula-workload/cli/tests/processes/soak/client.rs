@@ -1,6 +1,5 @@
 //! The client of the gateway in the soak test.
 
-use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -8,10 +7,10 @@ use anyhow::{Result, ensure};
 use macula_gateway::Jwt;
 use macula_workload::User;
 use serde_json::{Value, json};
-use tungstenite::protocol::Role;
 use tungstenite::{Message, WebSocket};
 
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::http::websocket;
+
 const TOKEN_LIFETIME: Duration = Duration::from_mins(10);
 
 #[derive(Clone)]
@@ -24,7 +23,7 @@ impl SoakClient {
     /// Connects as a new user, changes an entity, and sees the change in a view. Leaves without closing the view.
     pub(super) fn wave(&self, name: &str) -> Result<()> {
         let token = self.jwt.sign(&User::new(name)?, TOKEN_LIFETIME)?;
-        let mut socket = self.connect()?;
+        let mut socket = websocket(&self.address.to_string())?;
         send(
             &mut socket,
             &json!({ "type": "hello", "token": token, "session": format!("{name:0>32}") }),
@@ -47,28 +46,6 @@ impl SoakClient {
         let has_change = frames.iter().any(|frame| frame["id"] == 1);
         ensure!(has_reply && has_change, "expected a reply and a change of the view: {frames:?}");
         Ok(())
-    }
-
-    fn connect(&self) -> Result<WebSocket<TcpStream>> {
-        let mut stream = TcpStream::connect(self.address)?;
-        stream.set_read_timeout(Some(READ_TIMEOUT))?;
-        stream.set_nodelay(true)?;
-        let request = format!(
-            "GET /socket HTTP/1.1\r\nhost: {}\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
-             sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\
-             sec-websocket-protocol: macula.v1\r\n\r\n",
-            self.address
-        );
-        stream.write_all(request.as_bytes())?;
-
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            let mut byte = [0_u8];
-            stream.read_exact(&mut byte)?;
-            head.push(char::from(byte[0]));
-        }
-        ensure!(head.starts_with("HTTP/1.1 101"), "the gateway has refused a socket: {head:?}");
-        Ok(WebSocket::from_raw_socket(stream, Role::Client, None))
     }
 }
 

@@ -84,6 +84,8 @@ pub(super) fn of_field(owner: &str, name: &str) -> Value {
         (_, "group") => text(1, GROUP_LEN_MAX),
         (_, "user") => soft(text(1, 256)),
         (_, "path" | "service") => actor_path(),
+        ("actor", "sort") => json!({ "enum": op::actors::ORDERS }),
+        ("entity", "collection") => json!({ "pattern": "^[0-9a-f]{16}$" }),
         ("log", "filter") => {
             json!({ "pattern": format!("^(default|{LOG_DIRECTIVE}(,{LOG_DIRECTIVE})*)$") })
         }

@@ -134,7 +134,10 @@ async fn each_operation_is_refused_without_its_scope_and_without_token() {
         };
         Routes::with(Grant::All, "other", refusing).expect(&line, "", 401, "wrong token").await;
     }
-    assert_eq!(open, ["status", "tree", "actor_policy", "peers", "connections", "dht_table"]);
+    assert_eq!(
+        open,
+        ["status", "tree", "actor_list", "actor_policy", "peers", "connections", "dht_table"]
+    );
 }
 
 #[tokio::test]

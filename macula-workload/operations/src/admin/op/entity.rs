@@ -6,8 +6,8 @@ use std::time::Duration;
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
-    CallOrigin, EntityAddress, EntityClient, EntityMessage, EntityRequest, HostShards, KindShards,
-    KindStatus, QUEUE_KIND, ShardMove, check_spelling, find_by_label,
+    CallOrigin, EntityAddress, EntityClient, EntityMessage, EntityRequest, EntityRuntime,
+    HostShards, KindShards, KindStatus, QUEUE_KIND, ShardMove, check_spelling, find_by_label,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -61,6 +61,9 @@ pub struct EntityKindStatus {
     pub hosts: Vec<EntityHostStatus>,
     /// Number of the 128 shards that have no owner.
     pub free_shards: usize,
+    /// Names of the labels of the kind. Release 0.3.0 reports none.
+    #[serde(default)]
+    pub labels: Vec<String>,
     /// Number of entities in the memory of this node.
     pub active_here: usize,
     /// Entities that fail on this node.
@@ -120,6 +123,7 @@ fn kind_status(kind: KindShards, local: &[KindStatus]) -> EntityKindStatus {
         kind: kind.kind,
         hosts: kind.hosts.into_iter().map(host).collect(),
         free_shards: kind.free,
+        labels: kind.labels,
         active_here: local.map_or(0, |local| local.active),
         failing_here: failing.collect(),
     }
@@ -211,7 +215,7 @@ pub struct EntityFind {
     /// Also send the values and the summaries; by default false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rows: bool,
-    /// Only this value; by default all values.
+    /// Only this value, with commas between its parts; by default all values.
     pub equals: Option<String>,
     /// Only values from this one on; by default from the least.
     pub from: Option<String>,
@@ -265,7 +269,29 @@ impl Handler for EntityFind {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let mut query = find_by_label(&call.node.entities, self.kind, self.label).max(self.max);
+        let page = Box::pin(self.clone().search(&call.node.entities)).await?;
+
+        // A text may contain commas. So `equals` stands for several parts only if no such text is found.
+        let is_empty = page.ids.is_empty() && page.next.is_none();
+        let has_range = self.from.is_some() || self.before.is_some();
+        match &self.equals {
+            Some(parts) if is_empty && !has_range && parts.contains(',') => {
+                let all: Vec<_> = self.prefix.iter().chain([parts]).cloned().collect();
+                let by_parts = Self { prefix: Some(all.join(",")), equals: None, ..self };
+                Box::pin(by_parts.search(&call.node.entities)).await
+            }
+            _ => Ok(page),
+        }
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entities { kind: &self.kind, prefix: "" }]
+    }
+}
+
+impl EntityFind {
+    async fn search(self, entities: &EntityRuntime) -> Result<FoundEntityPage, RequestFailure> {
+        let mut query = find_by_label(entities, self.kind, self.label).max(self.max);
         for part in self.prefix.as_deref().map(split_parts).unwrap_or_default() {
             query = query.prefix(part);
         }
@@ -301,10 +327,6 @@ impl Handler for EntityFind {
             partial: page.is_partial,
             rows: Some(rows.collect()),
         })
-    }
-
-    fn resources(&self) -> Vec<DataResource<'_>> {
-        vec![DataResource::Entities { kind: &self.kind, prefix: "" }]
     }
 }
 

@@ -4,12 +4,14 @@ use futures_util::{FutureExt as _, StreamExt as _, stream};
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
-    EntityAddress, InboxMessage, StoredEntity, StoredFailure, StoredReminder,
+    EntityAddress, InboxMessage, StoredCollection, StoredEntity, StoredFailure, StoredReminder,
+    read_entries,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::count;
 use super::entity::to_json;
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
@@ -37,8 +39,13 @@ pub struct EntityGet {
 pub struct EntityData {
     /// Null if the entity has the default state of its kind, which is not stored.
     pub state: Value,
-    /// True if no state is stored.
+    /// True if no state is stored. A volatile kind stores none, whatever its entities have in memory.
     pub has_default_state: bool,
+    /// Length of the stored state without the entries of its collections; null on release 0.3.0.
+    pub state_bytes: Option<usize>,
+    /// Logs and maps to which the state refers.
+    #[serde(default)]
+    pub collections: Vec<CollectionStatus>,
     pub reminders: Vec<ReminderStatus>,
     /// Time at which the entity is deleted, in milliseconds since the Unix epoch.
     pub expires_ms: Option<u64>,
@@ -50,6 +57,18 @@ pub struct EntityData {
     pub crashed_calls: Vec<CrashedCallStatus>,
     /// Last failure that the owner reports, such as a commit that fails.
     pub problem: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct CollectionStatus {
+    /// Value of `collection` for `entity_entries`.
+    pub id: String,
+    /// Text that stands for the collection in the state.
+    pub reference: String,
+    /// Index of the oldest entry of a log; null for a map.
+    pub first_index: Option<u64>,
+    /// Number of entries.
+    pub entries: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -120,9 +139,17 @@ impl Handler for EntityGet {
         };
         let crashed =
             |(request, failure)| CrashedCallStatus { request, failure: failure_status(failure) };
+        let collection = |collection: StoredCollection| CollectionStatus {
+            id: format!("{:016x}", collection.id),
+            reference: collection.reference,
+            first_index: collection.first_index,
+            entries: collection.len,
+        };
 
         Ok(EntityData {
             has_default_state: stored.state.is_none(),
+            state_bytes: Some(stored.state.as_ref().map_or(0, |state| state.len())),
+            collections: stored.collections.into_iter().map(collection).collect(),
             state: stored
                 .state
                 .map_or(Ok(Value::Null), |state| to_json(&state, ErrorCode::Undecodable))?,
@@ -133,6 +160,65 @@ impl Handler for EntityGet {
             crashed_calls: stored.crashed_calls.into_iter().map(crashed).collect(),
             problem: stored.problem,
         })
+    }
+
+    fn resources(&self) -> Vec<DataResource<'_>> {
+        vec![DataResource::Entity { kind: &self.kind, id: &self.id }]
+    }
+}
+
+/// Entries of a log or a map of an entity, in their order.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EntityEntries {
+    /// The kind.
+    pub kind: String,
+    /// The id.
+    pub id: String,
+    /// Id of the collection, as `entity_get` shows it.
+    pub collection: String,
+    /// `next` of the previous page, or any index of a log; by default the first page is sent.
+    pub after: Option<String>,
+    /// Maximum number of entries. A page has at most 1000, and fewer if they are large.
+    #[serde(default = "count::<100>")]
+    pub max: usize,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct CollectionEntryPage {
+    entries: Vec<CollectionEntryFields>,
+    /// Value of `after` for the next page; null on the last page.
+    next: Option<String>,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+struct CollectionEntryFields {
+    /// Key in a map, or index in a log.
+    key: Value,
+    /// The entry; null if it has no form in JSON.
+    value: Value,
+}
+
+impl Handler for EntityEntries {
+    const HAS_USER_DATA: bool = true;
+
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let address = EntityAddress::new(&self.kind, &self.id)?;
+        let id = u64::from_str_radix(&self.collection, 16).map_err(|error| {
+            RequestFailure::invalid(format!("`collection` is no id of a collection: {error}"))
+        })?;
+
+        let read = read_entries(&call.node.entities, &address, id, self.after.as_deref(), self.max);
+        let Some(page) = Box::pin(read).await? else {
+            let reason = format!("{address} has no collection {}", self.collection);
+            return Err(RequestFailure::new(ErrorCode::NotFound, reason));
+        };
+
+        let json = |bytes: &[u8]| to_json(bytes, ErrorCode::Undecodable).unwrap_or_default();
+        let entries = page.entries.iter();
+        let entries = entries
+            .map(|(key, value)| CollectionEntryFields { key: json(key), value: json(value) });
+        Ok(CollectionEntryPage { entries: entries.collect(), next: page.next })
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {

@@ -1,11 +1,15 @@
 //! Operations on the jobs of a queue.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use macula_core::error_code::ErrorCode;
+use macula_core::identity::NodeId;
 use macula_core::wire;
 use macula_platform::jobs::{
-    Enqueued, JobSelection, JobState, QueueRef, QueueStatus, StoredJob, enqueue_encoded,
+    Enqueued, JobHistoryEntry, JobSelection, JobState, QueueRef, QueueStatus, StoredJob,
+    enqueue_encoded,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -32,6 +36,8 @@ const PAGE_JOBS_MAX: usize = 1_000;
 
 /// Length of the jobs on a page from which it reads no further ones, in bytes.
 const PAGE_LEN: usize = 512 << 10;
+
+type NodeNameMap = BTreeMap<NodeId, Arc<str>>;
 
 /// Jobs of a queue, with their content and their last errors.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -79,18 +85,27 @@ pub struct JobFields {
     /// `high`, `normal` or `low`.
     #[serde(default)]
     pub priority: String,
+    /// Time for which the job was enqueued, in milliseconds since the Unix epoch; null on release 0.3.0.
+    pub scheduled_ms: Option<u64>,
     /// Time from which the job may run, or at which it has ended, in milliseconds since the Unix epoch.
     pub due_ms: u64,
     /// Number of attempts that have failed or lost their worker.
     pub attempts: u64,
     pub error: Option<String>,
+    /// The last ten failed attempts and retries by operators, the oldest first.
+    #[serde(default)]
+    pub history: Vec<JobHistoryFields>,
     /// Output of a job that has succeeded; null if it has no form in JSON.
     #[serde(default)]
     pub output: Value,
     /// Entity that gets the result, as `KIND/ID`.
     pub report_to: Option<String>,
+    /// Entity that has enqueued the job, as `KIND/ID`.
+    pub entity: Option<String>,
     /// Node on which the job runs; null if it does not run, or on release 0.3.0.
     pub node: Option<String>,
+    /// Name of that node, if it has one.
+    pub node_name: Option<String>,
     /// Start of the running attempt, in milliseconds since the Unix epoch.
     pub started_ms: Option<u64>,
     /// True if the job is cancelled, and its handler has not ended yet.
@@ -98,14 +113,29 @@ pub struct JobFields {
     pub cancelling: bool,
 }
 
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct JobHistoryFields {
+    /// Milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// `failed`, `undecodable`, `lost` if the worker fell silent, or `retried` by an operator.
+    pub kind: String,
+    /// Node of the attempt.
+    pub node: Option<String>,
+    /// Name of that node, if it has one.
+    pub node_name: Option<String>,
+    /// Beginning of the error of the attempt.
+    pub error: Option<String>,
+}
+
 impl Handler for JobList {
     const HAS_USER_DATA: bool = true;
 
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (queue, status) = open(call.node, &self.queue).await?;
+        let names = call.node.mesh.membership().names();
         if let Some(id) = &self.id {
             let job = queue.get(own_id(&self.queue, id)?).await?.ok_or_else(|| missing(id))?;
-            return Ok(JobListPage { jobs: vec![fields(job)], next: None, count: None });
+            return Ok(JobListPage { jobs: vec![fields(job, &names)], next: None, count: None });
         }
 
         let mut jobs = select(&queue, self.key.as_deref(), self.error.as_deref());
@@ -116,7 +146,7 @@ impl Handler for JobList {
             let count = Some(jobs.count().await?);
             return Ok(JobListPage { jobs: Vec::new(), next: None, count });
         }
-        self.page(&jobs, &status).await
+        self.page(&jobs, &status, &names).await
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {
@@ -129,6 +159,7 @@ impl JobList {
         &self,
         selection: &JobSelection,
         status: &QueueStatus,
+        names: &NodeNameMap,
     ) -> Result<JobListPage, RequestFailure> {
         // A cursor is a state, a colon, and the cursor of the queue within that state.
         let cursor = self.after.as_deref().unwrap_or("dead:").split_once(':');
@@ -162,7 +193,7 @@ impl JobList {
 
                 let page = selection.list(Some(&after), max - jobs.len()).await?;
                 len += page.jobs.iter().map(|job| job.body.len()).sum::<usize>();
-                jobs.extend(page.jobs.into_iter().map(fields));
+                jobs.extend(page.jobs.into_iter().map(|job| fields(job, names)));
                 next = page.next;
             }
         }
@@ -259,22 +290,36 @@ pub(super) fn in_state(jobs: JobSelection, name: &str) -> Result<JobSelection, R
     }
 }
 
-fn fields(job: StoredJob) -> JobFields {
+/// Converts a job. The dispatcher adds no names to a response with data of the program, so this function does.
+fn fields(job: StoredJob, names: &NodeNameMap) -> JobFields {
+    let name_of = |node: Option<NodeId>| names.get(&node?).map(ToString::to_string);
+    let event = |entry: JobHistoryEntry| JobHistoryFields {
+        at_ms: entry.at_ms,
+        kind: variant_name(entry.kind),
+        node: entry.node.map(|node| node.to_string()),
+        node_name: name_of(entry.node),
+        error: entry.error,
+    };
+
     JobFields {
         id: job.id,
         state: variant_name(job.state),
         body: to_json(&job.body, ErrorCode::Undecodable).unwrap_or_default(),
         key: job.key,
         priority: variant_name(job.priority),
+        scheduled_ms: job.scheduled_ms,
         due_ms: job.due_ms,
         attempts: job.attempts.into(),
         error: job.error,
+        history: job.history.into_iter().map(event).collect(),
         output: job
             .output
             .and_then(|output| to_json(&output, ErrorCode::Undecodable).ok())
             .unwrap_or_default(),
         report_to: job.report_to.map(String::from),
+        entity: job.entity.map(String::from),
         node: job.node.map(|node| node.to_string()),
+        node_name: name_of(job.node),
         started_ms: job.started_ms,
         cancelling: job.is_cancelling,
     }

@@ -29,7 +29,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Time for which the rates of messages are measured.
-const RATE_PERIOD: Duration = Duration::from_millis(250);
+pub(super) const RATE_PERIOD: Duration = Duration::from_millis(250);
 
 /// Maximum number of loads in a response. Clients limit its size, and a tree of 100,000 actors is close to that limit.
 const LOADS_MAX: usize = 2_000;
@@ -38,7 +38,7 @@ const LOADS_MAX: usize = 2_000;
 const ADMIN_PATH: &str = "infrastructure/telemetry";
 
 /// Hint in errors about unknown paths.
-const HINT: &str = "`macula tree` lists the paths";
+pub(super) const HINT: &str = "`macula tree` lists the paths";
 
 /// The supervision tree with the state of each actor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -88,7 +88,7 @@ struct ActorLoadFields {
 /// Actor with its children.
 #[derive(JsonSchema)]
 #[expect(dead_code, reason = "the schema of `TreeNode`, whose crate has no schemas")]
-struct ActorStatus {
+pub(super) struct ActorStatus {
     path: String,
     /// `worker` or `supervisor`.
     kind: String,
@@ -224,7 +224,7 @@ impl Handler for RestartActor {
     }
 }
 
-/// Stop an actor until a restart is requested.
+/// Stop an actor until a restart is requested. A temporary actor, and a child of a dynamic supervisor such as `workload`, is removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StopActor {
@@ -253,7 +253,7 @@ fn with_hint(error: AdminError) -> RequestFailure {
     }
 }
 
-fn parse(text: &str) -> Result<Path, RequestFailure> {
+pub(super) fn parse(text: &str) -> Result<Path, RequestFailure> {
     Path::parse(text).map_err(|error| RequestFailure::invalid(format!("path {text:?}: {error}")))
 }
 

@@ -1,89 +1,100 @@
 // Requests to the node, and its stream of events.
 
 // A proxy may serve several nodes at one origin, each with its own token.
-const KEY = `macula-token ${location.pathname}`;
+const TOKEN_KEY = `macula-token ${location.pathname}`;
 
-const given = new URLSearchParams(location.hash.slice(1)).get("token");
-if (given) {
-  sessionStorage.setItem(KEY, given);
-  history.replaceState(null, "", location.pathname);
-}
+const RECONNECT_DELAY_MS = 1000;
 
-export const hasToken = () => Boolean(sessionStorage.getItem(KEY));
-export const setToken = (token) => sessionStorage.setItem(KEY, token.trim());
+export const setToken = (token) => sessionStorage.setItem(TOKEN_KEY, token.trim());
 
-function headers() {
-  const token = sessionStorage.getItem(KEY);
-  return token ? { Authorization: `Bearer ${token}` } : {};
-}
-
-/** The node answered, and refused. */
+/** The node has responded with an error. */
 export class Refused extends Error {
-  constructor(status, message) {
-    super(message);
+  constructor(status, { error = `HTTP ${status}`, code }) {
+    super(error);
     this.status = status;
+    this.code = code;
+  }
+
+  /** True if another token may help. */
+  get needsToken() {
+    return this.status === 401 || this.status === 403;
   }
 }
 
-// Names and errors may come from other nodes. Control characters, bidirectional controls and invisible characters would
-// change how the text around them is shown.
-const HIDDEN = /[\p{Cc}\p{Default_Ignorable_Code_Point}\p{Bidi_Control}\p{Zl}\p{Zp}\ufff9-\ufffb]/gu;
-export const escaped = (text) => text.replace(HIDDEN, (hidden) => `\\u{${hidden.codePointAt(0).toString(16)}}`);
-
-/** Parses a response, with the hidden characters of all its strings escaped. */
-const parse = (text) => JSON.parse(text, (_name, value) => (typeof value === "string" ? escaped(value) : value));
-
-async function answer(response) {
-  if (response.ok) return response;
-  const body = await response.text().then(parse).catch(() => ({}));
-  throw new Refused(response.status, body.error ?? `HTTP ${response.status} ${response.statusText}`);
+/** Returns a query with the parameters that have a value, or an empty text. */
+export function queryOf(parameters) {
+  const given = Object.entries(parameters).filter(([, value]) => ![undefined, null, false, ""].includes(value));
+  return given.length > 0 ? `?${new URLSearchParams(given)}` : "";
 }
 
-export async function read(path) {
-  return parse(await (await answer(await fetch(path, { headers: headers() }))).text());
+/** Reads an operation of the API, whose path has these segments. */
+export async function read(segments, parameters = {}) {
+  const response = await send(urlOf(segments, parameters));
+  return response.json();
 }
 
-export async function readText(path) {
-  return (await answer(await fetch(path, { headers: headers() }))).text();
+/** As `read`, for a part of a page that may fail by itself. The result then has only the field `failure`. */
+export const tryRead = (segments, parameters) => read(segments, parameters).catch((failure) => ({ failure }));
+
+/** Requests a change. */
+export async function change(method, segments, body) {
+  const response = await send(urlOf(segments, {}), { method, body: body && JSON.stringify(body) });
+  return response.json();
 }
 
-export async function act(path, body = {}) {
-  const request = { method: "POST", headers: headers(), body: JSON.stringify(body) };
-  return parse(await (await answer(await fetch(path, request))).text());
+export async function readMetrics() {
+  const response = await send("metrics");
+  return response.text();
 }
 
-/** Calls `onEvent` for each event, and continues after the last one when the connection was lost. */
-export async function follow(onEvent, onState) {
-  let last;
+/** Calls `onEvent` for each event after the number `last`, for as long as the page is open. */
+export async function follow(last, onEvent) {
   for (;;) {
     try {
-      const query = last === undefined ? "" : `?after=${last}`;
-      const response = await answer(await fetch(`api/v1/events${query}`, { headers: headers() }));
-      onState(true);
-      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-      let text = "";
-      for (;;) {
-        const { value, done } = await reader.read();
-        if (done) break;
-        text += value;
-        const blocks = text.split("\n\n");
-        text = blocks.pop();
-        for (const block of blocks) {
-          const data = block.split("\n").filter((line) => line.startsWith("data:")).map((line) => line.slice(5));
-          if (data.length === 0) continue;
-          const event = parse(data.join("\n"));
-          if (event.sequence === undefined) {
-            last ??= event.after;
-          } else {
-            last = event.sequence;
-            onEvent(event);
-          }
-        }
+      const response = await send(urlOf(["events"], { after: last }));
+      for await (const event of eventsOf(response)) {
+        // The first item of a stream has only its position.
+        last = event.sequence ?? last ?? event.after;
+        if (event.sequence !== undefined) onEvent(event);
       }
     } catch {
-      // The node is away, or refuses. Either way this tries again.
+      // The node is away, or refuses the token. The header of the page says so.
     }
-    onState(false);
-    await new Promise((resolve) => setTimeout(resolve, 500));
+    await new Promise((resolve) => setTimeout(resolve, RECONNECT_DELAY_MS));
+  }
+}
+
+function urlOf(segments, parameters) {
+  // A browser resolves these segments, and so would send the request to another route.
+  const relative = segments.find((segment) => segment === "." || segment === "..");
+  if (relative) throw new Error(`a browser cannot request the name "${relative}": use the macula command`);
+
+  // JavaScript would round the large integers of programs.
+  return `api/v1/${segments.map(encodeURIComponent).join("/")}${queryOf({ ...parameters, large_integers: "text" })}`;
+}
+
+async function send(url, options = {}) {
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  const response = await fetch(url, { ...options, headers: token ? { Authorization: `Bearer ${token}` } : {} });
+  if (response.ok) return response;
+
+  // The errors of a proxy are no JSON.
+  throw new Refused(response.status, await response.json().catch(() => ({})));
+}
+
+/** Parses server-sent events. `EventSource` cannot send a token in a header. */
+async function* eventsOf(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (;;) {
+    const { value, done } = await reader.read();
+    if (done) return;
+
+    const blocks = (rest + value).split("\n\n");
+    rest = blocks.pop();
+    for (const block of blocks) {
+      const data = block.split("\n").filter((line) => line.startsWith("data:"));
+      if (data.length > 0) yield JSON.parse(data.map((line) => line.slice("data:".length)).join("\n"));
+    }
   }
 }

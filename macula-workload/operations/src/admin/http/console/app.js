@@ -1,259 +1,193 @@
-// The page: reads the node's state, follows its events, and draws both.
+// The frame of the console: it shows the page of the current address, and keeps that page and the header up to date.
+//
+// A page has a function `load` of its address, which reads from the node, and a function `render` of that result and the
+// address. The frame repeats both.
 
-import { act, follow, hasToken, read, readText, Refused, setToken } from "./api.js";
-import { $, duration, fill, make } from "./dom.js";
-import { Mesh, nameOf } from "./mesh.js";
-import { Series } from "./series.js";
-import { reasonText, Tree } from "./tree.js";
-import { refreshEntity, refreshQueues } from "./work.js";
+import { askForToken } from "./actions.js";
+import { currentAddress } from "./address.js";
+import { Refused, setToken } from "./api.js";
+import { $, escaped, patch } from "./dom.js";
+import { followEvents, nameOf, refreshStatus, status } from "./node.js";
+import { actorsPage } from "./pages/actors.js";
+import { clusterPage } from "./pages/cluster.js";
+import { entityListPage, kindsPage } from "./pages/entities.js";
+import { entityPage } from "./pages/entity.js";
+import { eventsPage } from "./pages/events.js";
+import { gatewayPage } from "./pages/gateway.js";
+import { jobPage } from "./pages/job.js";
+import { jobListPage, queuesPage } from "./pages/jobs.js";
+import { overviewPage } from "./pages/overview.js";
+import { heading, link, note, problem } from "./parts.js";
 
-const EVENTS_MAX = 300;
-const events = [];
+const REFRESH_INTERVAL_MS = 2000;
 
-const notice = (text, isWarning = false) => {
-  $("notice").classList.toggle("warn", isWarning);
-  $("notice").hidden = !text;
-  $("notice").textContent = text ?? "";
+/** A refresh waits this many times as long as the last one took, so that an open console never keeps a large node busy. */
+const IDLE_FACTOR = 5;
+
+const THEME_KEY = "macula-theme";
+
+/** Pages by the first segment of their addresses, and then by the number of further segments. The last one takes any number. */
+const PAGES = new Map([
+  ["", [overviewPage]],
+  ["actors", [actorsPage]],
+  ["entities", [kindsPage, entityListPage, entityPage]],
+  ["jobs", [queuesPage, jobListPage, jobPage]],
+  ["gateway", [gatewayPage]],
+  ["cluster", [clusterPage]],
+  ["events", [eventsPage]],
+]);
+
+const unknownPage = {
+  load: async () => undefined,
+  render: () => [heading("No such page"), note(link("#/", "Go to the overview"))],
 };
 
-const tree = new Tree($("tree"), {
-  count: $("tree-count"), filter: $("tree-filter"), failing: $("tree-failing"), onSelect: (node) => showActor(node),
-});
-const mesh = new Mesh({ graph: $("mesh-graph"), table: $("mesh-table"), count: $("mesh-count") });
-const series = new Series($("series"));
+/** Number of the latest load. The result of an earlier one belongs to another address, or is out of date. */
+let latestLoad = 0;
+let refreshTimer;
 
-function eventText(event) {
-  if (event.kind === "action") {
-    const { command, kind, at_ms, sequence, ...rest } = event;
-    return `${command.replaceAll("_", " ")} ${Object.values(rest).join(" ")}`;
-  }
-  if (event.kind === "membership") return `${event.node_name ?? event.node.slice(0, 8)} ${event.change}`;
-  if (event.kind === "missed" && event.restarted) return "the node has restarted, and events may have been missed";
-  if (event.kind === "missed") return `${event.events} events were missed`;
-  const what = event.what ?? {};
-  if (what.life) return what.life.reason ? `${what.life.change}, ${reasonText(what.life.reason)}` : what.life.change.replaceAll("_", " ");
-  const handling = event.message_variant ? `, while handling ${event.message_variant}` : "";
-  if (what.report) return `${what.report.context.replaceAll("_", " ")}, ${reasonText(what.report.reason)}${handling}`;
-  if (what.dead_letters) return `${what.dead_letters.count} messages were not handled`;
-  return "";
+/** Address whose content is shown. */
+let shown = {};
+
+let followsEvents = false;
+
+async function refreshPage() {
+  clearTimeout(refreshTimer);
+  const load = ++latestLoad;
+  const began = performance.now();
+  const address = { ...currentAddress(), hash: location.hash };
+  const [section = "", ...rest] = address.segments;
+  const choices = PAGES.get(section) ?? [unknownPage];
+  const page = choices[rest.length] ?? choices.at(-1);
+
+  markCurrentLink(section);
+  $("page").setAttribute("aria-busy", address.hash !== shown.hash);
+  const content = await contentOf(page, { names: rest, query: address.query }, address);
+  if (load !== latestLoad) return;
+
+  if (content) show(content, address);
+  $("page").setAttribute("aria-busy", false);
+  refreshTimer = setTimeout(() => whenVisible(refreshPage), delayAfter(began, page.intervalMs));
 }
 
-function isBad(event) {
-  const { change, reason } = event.what?.life ?? {};
-  const isFailure = change === "exited" && !["normal", "shutdown"].includes(reason?.kind);
-  return isFailure || Boolean(event.error || event.what?.report) || ["start_failed", "hung", "meltdown", "given_up"].includes(change) || event.change === "gone";
-}
-
-function eventRow(event, withPath = true) {
-  const at = new Date(event.at_ms).toLocaleTimeString();
-  const row = make("li", { kind: isBad(event) ? "bad" : event.kind });
-  row.append(make("time", { text: at }));
-  if (withPath) row.append(make("strong", { text: event.path ?? event.kind }));
-  row.append(make("span", { text: eventText(event) }));
-  return row;
-}
-
-let drawsEvents = false;
-function showEvents() {
-  if (drawsEvents) return;
-  drawsEvents = true;
-  requestAnimationFrame(() => {
-    drawsEvents = false;
-    $("events-count").textContent = events.length ? `latest ${events.length}` : "";
-    $("events").replaceChildren(...events.slice(0, 100).map((event) => eventRow(event)));
-    showActor(tree.selected);
-  });
-}
-
-let shown;
-function showActor(node) {
-  const text = node && JSON.stringify([node.path, node.state, node.incarnation, node.restarts, events.findIndex((e) => e.path === node.path), events.length && events[0].path === node.path && events[0].sequence]);
-  if (text === shown) return;
-  shown = text;
-  if (!node) {
-    $("actor").replaceChildren(make("p", { kind: "muted", text: "Select an actor to see its state and events. Arrow keys move, Enter opens." }));
-    return;
-  }
-  const facts = [
-    ["State", node.state], ["Incarnation", node.incarnation], ["Restarts", node.restarts],
-    ["Restart policy", node.restart], ["Strategy", node.dynamic ? "dynamic" : node.strategy], ["Last exit", reasonText(node.last_exit) || "none"],
-  ].filter(([, value]) => value !== undefined && value !== null);
-  const list = make("dl");
-  for (const [name, value] of facts) list.append(make("div", {}, make("dt", { text: name }), make("dd", { text: String(value).replaceAll("_", " ") })));
-  const button = (text, action, kind) => {
-    const button = make("button", { text, kind });
-    button.type = "button";
-    button.addEventListener("click", () => onActor(action, node.path, button));
-    return button;
-  };
-  // The node stops and starts with its process.
-  const buttons = node.path.includes("/") ? [button("Restart", "restart", "primary"), button("Stop", "stop")] : [];
-  const own = events.filter((event) => event.path === node.path).slice(0, 6).map((event) => eventRow(event, false));
-  $("actor").replaceChildren(
-    make("div", { kind: "title" }, make("h3", { text: node.path || "root" }), ...buttons),
-    list,
-    make("ol", { kind: "own" }, ...own),
-  );
-}
-
-async function onActor(action, path, button) {
-  if (!hasToken() && !(await askToken())) return;
-  button.disabled = true;
+/** Returns the content of a page, or nothing if the shown content is still the best. */
+async function contentOf(page, parameters, address) {
   try {
-    await act(`api/v1/tree/${action}/${path.split("/").map(encodeURIComponent).join("/")}`);
-    notice();
-    await refreshTree();
-  } catch (error) {
-    notice(error.message);
-    if (error instanceof Refused && error.status === 401) await askToken();
-  } finally {
-    button.disabled = false;
+    return page.render(await page.load(parameters), parameters);
+  } catch (failure) {
+    const isAway = failure instanceof TypeError && document.body.classList.contains("away");
+    if (isAway && address.hash === shown.hash) return undefined;
+
+    const section = address.segments[0] ?? "";
+    const title = failure.code === "not_found" ? "Not found" : "This page cannot be shown";
+    return [heading(title, { above: [[section || "overview", `#/${section}`]] }), problem(failure)];
   }
 }
 
-function askToken() {
-  const dialog = $("token-dialog");
-  $("token-input").value = "";
-  dialog.returnValue = "";
-  dialog.showModal();
-  return new Promise((resolve) => dialog.addEventListener("close", () => {
-    const isGiven = dialog.returnValue === "save" && $("token-input").value.trim() !== "";
-    if (isGiven) setToken($("token-input").value);
-    $("token").hidden = hasToken();
-    resolve(isGiven);
-  }, { once: true }));
+function show(content, address) {
+  const main = $("page");
+  const isOtherPage = address.path !== shown.path;
+  if (isOtherPage) main.replaceChildren();
+  patch(main, content);
+
+  // The fields follow the address, for example after the browser's button for going back.
+  if (address.hash !== shown.hash) {
+    for (const form of main.querySelectorAll("form")) form.reset();
+  }
+  if (isOtherPage && shown.path !== undefined) {
+    main.focus({ preventScroll: true });
+    scrollTo(0, 0);
+  }
+
+  shown = address;
+  const name = status ? escaped(nameOf(status.node)) : "";
+  document.title = `${status?.ready === false ? "⚠ " : ""}${main.querySelector("h1").textContent} · ${name} · Macula`;
 }
 
-async function refreshTree() {
-  tree.show(await read("api/v1/tree"));
-}
-
-async function refreshStatus() {
-  const status = await read("api/v1/status");
-  const name = nameOf(status);
-  document.title = `${status.ready ? "" : "⚠ "}${name} · Macula`;
-  $("node-name").textContent = name;
-  $("node-id").textContent = status.node.slice(0, 16);
-  $("node-id").title = status.node;
-  $("ready").textContent = status.ready ? "ready" : "not ready";
-  $("ready").className = `badge ${status.ready ? "good" : "bad"}`;
-  $("facts").textContent = `up ${duration(status.up_s)} · version ${status.version}`;
-  const findings = [...status.findings, ...status.warnings];
-  notice(findings.map((finding) => `${finding.subsystem}: ${finding.reason}. Remedy: ${finding.remedy}`).join("\n"), status.ready);
-  return status;
-}
-
-async function refreshMesh(status) {
-  const [peers, connections] = await Promise.all([read("api/v1/peers"), read("api/v1/connections")]);
-  mesh.show(status, peers, connections);
-}
-
-async function refreshLeaders(status) {
-  const rows = [];
-  if (status.leader) rows.push(["voters of the realm", nameOf(status.leader), ""]);
-  const found = await read("api/v1/elections").catch(() => ({ elections: [] }));
-  for (const row of found.elections) rows.push([row.election, nameOf(row), row.token]);
-  $("voters-count").textContent = status.leader ? "" : status.votes ? "the voters have no leader" : "";
-  fill($("leaders"), rows, "Nobody leads anything yet.");
-}
-
-async function refreshEntities() {
-  const { store, copying, kinds, moves } = await read("api/v1/entities");
-  for (const card of document.querySelectorAll(".entities")) card.hidden = !store;
-  $("shards-store").textContent = `store: ${store}${copying ? ", being copied" : ""}`;
-  const shares = kinds.flatMap(({ kind, hosts, free_shards }) => [
-    ...hosts.map((host) => [kind, `${nameOf(host)}${host.leaving ? " (drained, or without store)" : ""}`, host.shards]),
-    ...(free_shards ? [[kind, "no owner", free_shards]] : []),
-  ]);
-  fill($("shards"), shares, "No node hosts entities.");
-  const row = (move) => [new Date(move.at_ms).toLocaleTimeString(), `${nameOf(move.from)} → ${nameOf(move.to)}`, `${move.kind} ${move.shard}`];
-  fill($("moves"), moves.reverse().map(row), "This node has seen no move.");
-}
-
-const counts = new Map();
-async function refreshNames() {
-  const [procedures, topics] = await Promise.all([read("api/v1/procedures"), read("api/v1/topics")]);
-  const now = performance.now();
-  const rate = (key, total) => {
-    const last = counts.get(key);
-    counts.set(key, { total, now });
-    return last && total >= last.total ? ((total - last.total) * 1000) / (now - last.now) : 0;
-  };
-  const rows = [
-    ...procedures.served.map((served) => [served.name, served.kind, rate(`p ${served.name}`, served.calls).toFixed(1)]),
-    ...topics.published.map((topic) => [topic.topic, "topic", rate(`t ${topic.topic}`, topic.accepted).toFixed(1)]),
-    ...topics.subscribed.map((pattern) => [pattern, "subscription", ""]),
-  ];
-  fill($("names"), rows.slice(0, 200), "Nothing is served or published yet.");
-}
-
-/** Repeats a task, never two at one time, and less often while the page is hidden. */
-async function every(seconds, task) {
-  for (;;) {
-    if (!document.hidden) await task().catch(() => {});
-    await new Promise((resolve) => setTimeout(resolve, seconds * 1000));
+function markCurrentLink(section) {
+  for (const anchor of $("pages").children) {
+    if (anchor.hash === `#/${section}`) anchor.setAttribute("aria-current", "page");
+    else anchor.removeAttribute("aria-current");
   }
 }
 
-$("token").hidden = hasToken();
-$("token").addEventListener("click", askToken);
-$("theme").addEventListener("click", () => {
-  const isDark = getComputedStyle(document.documentElement).colorScheme === "dark";
-  document.documentElement.dataset.theme = isDark ? "light" : "dark";
-  localStorage.setItem("macula-theme", document.documentElement.dataset.theme);
-});
-if (localStorage.getItem("macula-theme")) document.documentElement.dataset.theme = localStorage.getItem("macula-theme");
+/** Shows whether the node is ready. Returns the error if the node refuses the token. */
+async function refreshHeader() {
+  try {
+    await refreshStatus();
+    patch($("node-name"), nameOf(status.node));
+    const reasons = status.findings.map((finding) => finding.reason).join("; ");
+    showReadiness(status.ready ? "ready" : "not ready", reasons && `The node is not ready: ${reasons}`);
 
-const remember = (event) => {
-  events.unshift(event);
-  if (events.length > EVENTS_MAX) events.pop();
-};
-
-function start(recent) {
-  let isStale = false;
-  recent.forEach(remember);
-  showEvents();
-  follow((event) => {
-    remember(event);
-    isStale = tree.hear(event) || isStale;
-    showEvents();
-  }, (isConnected) => {
-    document.body.classList.toggle("away", !isConnected);
-    if (isConnected) {
-      refreshTree().catch(() => {});
-    } else {
-      $("ready").textContent = "disconnected";
-      $("ready").className = "badge bad";
-      notice("The node does not answer. This page continues as soon as it does.");
+    if (!followsEvents) await followEvents();
+    followsEvents = true;
+  } catch (failure) {
+    if (failure instanceof Refused) {
+      showReadiness("refused", `The node refuses the console: ${failure.message}`);
+      return failure;
     }
-  });
-  every(1, async () => {
-    const status = await refreshStatus();
-    await Promise.all([refreshMesh(status), refreshNames()]);
-  });
-  every(2, async () => series.take(await readText("metrics")));
-  every(3, async () => refreshLeaders(await read("api/v1/status")));
-  every(2, refreshEntities);
-  every(2, refreshEntity);
-  every(3, refreshQueues);
-  every(0.5, async () => {
-    if (!isStale) return;
-    isStale = false;
-    await refreshTree();
-  });
-  every(10, refreshTree);
-  showActor();
-}
-
-try {
-  start((await read("api/v1/recent-events")).events);
-} catch (error) {
-  if (error instanceof Refused && error.status === 401) {
-    notice("This page needs the token of the node.");
-    $("token").hidden = false;
-    $("token-dialog").addEventListener("close", ({ target }) => target.returnValue === "save" && location.reload());
-    askToken();
-  } else {
-    start([]);
+    showReadiness("disconnected", "The node does not respond. This page continues as soon as it does.");
   }
 }
+
+function showReadiness(state, notice) {
+  patch($("ready"), state);
+  $("ready").className = `badge ${state === "ready" ? "good" : "bad"}`;
+  document.body.classList.toggle("away", state === "disconnected");
+
+  patch($("notice"), notice);
+  $("notice").hidden = !notice;
+}
+
+async function keepHeaderFresh() {
+  const began = performance.now();
+  // A node that waits for a token would record each further request as a denial.
+  if (!$("token-dialog").open) await refreshHeader();
+  setTimeout(() => whenVisible(keepHeaderFresh), delayAfter(began));
+}
+
+const delayAfter = (began, intervalMs = REFRESH_INTERVAL_MS) => Math.max(intervalMs, IDLE_FACTOR * (performance.now() - began));
+
+function whenVisible(task) {
+  if (document.hidden) document.addEventListener("visibilitychange", task, { once: true });
+  else task();
+}
+
+/** Takes the token from the address that `macula console` prints, and removes it from the history. */
+function takeToken() {
+  if (!location.hash.startsWith("#token=")) return;
+  setToken(new URLSearchParams(location.hash.slice(1)).get("token"));
+  history.replaceState(null, "", `${location.pathname}#/`);
+}
+
+function switchTheme() {
+  const root = document.documentElement;
+  const isDark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  root.dataset.theme = isDark ? "light" : "dark";
+  localStorage.setItem(THEME_KEY, root.dataset.theme);
+}
+
+async function start() {
+  if (localStorage.getItem(THEME_KEY)) document.documentElement.dataset.theme = localStorage.getItem(THEME_KEY);
+  $("theme").onclick = switchTheme;
+  $("skip").onclick = () => $("page").focus();
+  $("token").onclick = async () => {
+    if (await askForToken("The scopes of a token decide what you can see and do.")) refreshPage();
+  };
+
+  takeToken();
+  let refusal = await refreshHeader();
+  while (refusal?.needsToken && (await askForToken(`The console needs a token: ${refusal.message}`))) {
+    refusal = await refreshHeader();
+  }
+
+  addEventListener("refresh", refreshPage);
+  addEventListener("hashchange", () => {
+    takeToken();
+    refreshPage();
+  });
+  refreshPage();
+  setTimeout(keepHeaderFresh, REFRESH_INTERVAL_MS);
+}
+
+start();

@@ -1,0 +1,46 @@
+// Numbers, times and reasons as text.
+
+const TIME_UNITS = [["d", 86400], ["h", 3600], ["min", 60], ["s", 1]];
+
+/** Returns a count with separators. Large integers arrive as text. */
+export const number = (value) => Number(value).toLocaleString("en");
+
+export const counted = (count, one, many = `${one}s`) => `${number(count)} ${Number(count) === 1 ? one : many}`;
+
+export const rate = (value) => (value >= 100 || value === 0 ? number(Math.round(value)) : value.toFixed(1));
+
+export function bytes(count) {
+  if (count >= 1e9) return `${(count / 1e9).toFixed(1)} GB`;
+  if (count >= 1e6) return `${(count / 1e6).toFixed(1)} MB`;
+  if (count >= 1e3) return `${(count / 1e3).toFixed(1)} kB`;
+  return `${count} B`;
+}
+
+/** Returns a duration in its two largest units. */
+export function duration(seconds) {
+  const index = TIME_UNITS.findIndex(([, size]) => seconds >= size);
+  if (index < 0) return "0 s";
+
+  const [unit, size] = TIME_UNITS[index];
+  const whole = `${Math.floor(seconds / size)} ${unit}`;
+  const [smallUnit, smallSize] = TIME_UNITS[index + 1] ?? [];
+  const rest = Math.floor((seconds % size) / smallSize);
+  return rest > 0 ? `${whole} ${rest} ${smallUnit}` : whole;
+}
+
+export const millis = (ms) => (ms >= 10_000 ? duration(ms / 1000) : `${ms.toFixed(ms < 10 ? 1 : 0)} ms`);
+
+/** Returns a point in time, with its date unless that is today. */
+export function time(ms) {
+  const date = new Date(Number(ms));
+  if (Number.isNaN(date.getTime())) return "never";
+  return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString();
+}
+
+export const words = (name) => name.replaceAll("_", " ");
+
+/** Returns the exit reason of an actor. */
+export function exitReason(reason) {
+  const detail = reason.message ?? reason.info ?? (reason.reason && exitReason(reason.reason));
+  return [words(reason.kind), detail, ...(reason.causes ?? [])].filter(Boolean).join(": ");
+}

@@ -1,0 +1,162 @@
+// One actor of the supervision tree, and a page of those below it. The node filters and sorts, so the size of the tree
+// does not matter to the browser.
+
+import { actionButton } from "../actions.js";
+import { actorAddress, addressWith } from "../address.js";
+import { change, read, tryRead } from "../api.js";
+import { eventTable } from "../event-list.js";
+import { counted, duration, exitReason, millis, number, rate } from "../format.js";
+import { events } from "../node.js";
+import {
+  badge, block, card, checkField, choiceField, columns, facts, filters, heading, link, pager, problem, table, tabs, textField, toned,
+} from "../parts.js";
+
+const PAGE_ACTORS = 50;
+
+const TONES = { running: "good", down: "bad" };
+
+const ORDERS = { "": "Order of the tree", mailbox: "Fullest mailbox", load: "Highest load", busy: "Longest handler", restarts: "Most restarts" };
+
+const TIERS = [["Your program", "workload"], ["Platform", "platform"], ["Infrastructure", "infrastructure"], ["All", "root"]];
+
+const pathOf = (names) => names.join("/") || "workload";
+
+export const actorsPage = {
+  async load({ names, query: { contains, failing, sort, skip } }) {
+    const path = pathOf(names);
+    // A search is for any actor below, and not only for a child.
+    const recursive = Boolean(contains || failing || sort);
+    const [list, policy] = await Promise.all([
+      read(["actors"], { path, recursive, contains, failing, sort, skip, max: PAGE_ACTORS }),
+      isTier(path) ? undefined : tryRead(["tree", "policy", path]),
+    ]);
+    return { ...list, policy };
+  },
+
+  render(list, { names, query }) {
+    const { actor, policy } = list;
+    const path = pathOf(names);
+    if (isTier(path)) {
+      const tier = ([text, other]) => [text, actorAddress(other, { ...query, skip: undefined }), other === path];
+      return [heading("Actors"), tabs("Tiers", TIERS.map(tier)), actorList(list, query)];
+    }
+
+    const above = names.slice(0, -1).map((name, index) => [name, actorAddress(pathOf(names.slice(0, index + 1)))]);
+    const own = events.filter((event) => event.path === actor.path);
+    return [
+      heading(names.at(-1), { above: [["Actors", "#/actors"], ...above], badges: state(actor), actions: actions(actor) }),
+      details(actor),
+      actor.kind === "supervisor" && actorList(list, query),
+      columns("history",
+        card({ id: "actor-events", title: "Events" }, eventTable(own, { max: 10, empty: "This actor has had no event lately.", hasOneSubject: true })),
+        policyCard(policy),
+      ),
+    ];
+  },
+};
+
+const isTier = (path) => TIERS.some(([, tier]) => tier === path);
+
+const state = (actor) => badge(TONES[actor.state] ?? "warn", actor.state);
+
+function details(actor) {
+  const { load, last_exit: lastExit } = actor;
+  const values = facts({
+    Kind: actor.dynamic ? "dynamic supervisor" : actor.kind,
+    Up: actor.up_ms !== undefined && duration(actor.up_ms / 1000),
+    Incarnation: number(actor.incarnation),
+    Restarts: number(actor.restarts),
+    Mailbox: load && `${number(load.mailbox_len)} of ${number(load.mailbox_capacity)}`,
+    Load: load && `${rate(load.messages_per_s)} messages/s`,
+    Messages: load && number(load.messages),
+    "Current handler": load?.busy_ms !== undefined && millis(load.busy_ms),
+  });
+  return card({ id: "actor", title: "State" }, values, lastExit && block(`Last exit: ${exitReason(lastExit)}`));
+}
+
+function actorList({ actor: parent, actors, count }, query) {
+  const skip = Number(query.skip ?? 0);
+  const pageAt = (first) => addressWith({ ...query, skip: first > 0 && first });
+  const sortedBy = (order) => ({ kind: "number", sort: addressWith({ ...query, sort: order, skip: undefined }), isSorted: query.sort === order });
+
+  const name = ({ path, descendants, descendants_failing: failing }) => [
+    link(actorAddress(path), parent.path ? path.slice(parent.path.length + 1) : path),
+    descendants > 0 && badge("muted", counted(descendants, "actor")),
+    failing > 0 && badge("bad", `${number(failing)} not running`),
+  ];
+  const rows = table({
+    rows: actors,
+    key: (actor) => actor.path,
+    empty: parent.descendants > 0 ? "No actor matches." : "This supervisor has no children.",
+    columns: [
+      { title: "Actor", cell: name },
+      { title: "State", kind: "short", cell: (actor) => toned(TONES[actor.state] ?? "warn", actor.state) },
+      { title: "Mailbox", ...sortedBy("mailbox"), cell: ({ load }) => load && number(load.mailbox_len) },
+      { title: "Messages/s", ...sortedBy("load"), cell: ({ load }) => load && rate(load.messages_per_s) },
+      { title: "Handler", ...sortedBy("busy"), cell: ({ load }) => load?.busy_ms !== undefined && millis(load.busy_ms) },
+      { title: "Restarts", ...sortedBy("restarts"), cell: ({ restarts }) => toned(restarts > 0 && "warn", number(restarts)) },
+    ],
+  });
+
+  const range = actors.length < count ? `${number(skip + 1)} to ${number(skip + actors.length)} of ` : "";
+  return card({ id: "actors", title: `Below ${parent.path || "the root"}`, summary: range + counted(count, "actor") },
+    filters({}, textField("Path contains", "contains", query), choiceField("Sort by", "sort", query, ORDERS), checkField("Not running", "failing", query)),
+    rows,
+    pager({
+      "Previous page": skip > 0 && pageAt(skip - PAGE_ACTORS),
+      "Next page": skip + actors.length < count && pageAt(skip + PAGE_ACTORS),
+    }),
+  );
+}
+
+function policyCard({ policy, failure }) {
+  const head = { id: "policy", title: "Restart policy", summary: "grey values are defaults" };
+  if (failure) return card(head, problem(failure));
+
+  const entry = ({ key, value, source }) => [key, source === "default" ? toned("muted", value) : [value, source !== "code" && ` (${source})`]];
+  return card(head, facts(Object.fromEntries(policy.map(entry))));
+}
+
+function actions(actor) {
+  return [
+    // A supervisor never restarts a temporary child.
+    actor.restart !== "temporary" && actionButton("Restart", () => restartPlan(actor)),
+    actor.state !== "down" && actionButton("Stop", () => stopPlan(actor), "danger"),
+  ];
+}
+
+function stopEffect({ descendants }) {
+  const subject = descendants > 0 ? `This supervisor and the ${counted(descendants, "actor")} below it stop` : "The actor stops";
+  return `${subject} in order. The state in memory is lost.`;
+}
+
+const restartPlan = (actor) => ({
+  question: `Restart ${actor.path}?`,
+  effect: `${stopEffect(actor)} The actor then starts again.`,
+  confirm: "Restart",
+  async run() {
+    const { incarnation } = await change("POST", ["tree", "restart", actor.path], {});
+    return `${actor.path} runs again, as incarnation ${incarnation}.`;
+  },
+});
+
+async function stopPlan(actor) {
+  const above = actor.path.split("/").slice(0, -1).join("/");
+  const { actor: supervisor } = await read(["actors"], { path: above, max: 1 });
+  const isRemoved = supervisor.dynamic || actor.restart === "temporary";
+  const future = isRemoved
+    ? "The actor leaves the tree, so you cannot restart it here: only the program can start it again."
+    : "The actor stays down until you restart it, or its supervisor restarts.";
+
+  return {
+    question: `Stop ${actor.path}?`,
+    effect: `${stopEffect(actor)} ${future}`,
+    confirm: "Stop",
+    isFinal: true,
+    async run() {
+      await change("POST", ["tree", "stop", actor.path], {});
+      if (isRemoved) location.hash = actorAddress(above);
+      return `${actor.path} has stopped.`;
+    },
+  };
+}

@@ -1,0 +1,152 @@
+// Queues, and the jobs of one queue.
+
+import { actionButton } from "../actions.js";
+import { addressOf, addressWith } from "../address.js";
+import { change, read, tryRead } from "../api.js";
+import { bytes, counted, duration, number, time } from "../format.js";
+import { nodeName } from "../node.js";
+import {
+  badge, card, columns, cursorPager, facts, filters, findings, heading, link, preview, problem, shortened, table, tabs, textField, toned,
+} from "../parts.js";
+import { changeButtons, jobButtons, stateBadge, stateOf } from "./job.js";
+
+const QUEUES_MAX = 200;
+const PAGE_JOBS = 25;
+
+const STATES = ["running", "ready", "retrying", "scheduled", "blocked", "dead"];
+
+const capitalized = (word) => word[0].toUpperCase() + word.slice(1);
+
+export const queuesPage = {
+  load: ({ query: { prefix } }) => read(["queues"], { prefix }),
+
+  render({ queues }, { query }) {
+    const shown = queues.toSorted((one, other) => other.findings.length - one.findings.length).slice(0, QUEUES_MAX);
+    const range = shown.length < queues.length ? `${shown.length} of ` : "";
+    return [
+      heading("Jobs"),
+      card({ id: "queues", title: "Queues", summary: range + counted(queues.length, "queue") },
+        filters({}, textField("Name begins with", "prefix", query)),
+        queueTable(shown, query.prefix ? "No queue matches." : "No queue exists."),
+      ),
+      scheduleCard(shown),
+    ];
+  },
+};
+
+export const jobListPage = {
+  async load({ names: [name], query: { state, key, error, after } }) {
+    const [queue, page] = await Promise.all([
+      read(["queues", name]),
+      tryRead(["jobs", name], { state, key, error, after, max: PAGE_JOBS }),
+    ]);
+    return { queue, page };
+  },
+
+  render({ queue, page }, { query }) {
+    const { state, key, error } = query;
+    const tab = (other) => [`${capitalized(other)} ${countOf(queue, other)}`, addressWith({ key, error, state: other }), other === state];
+    // Without a state, one click could end all jobs of a queue, the running ones too.
+    const changes = state && page.jobs?.length > 0 && changeButtons(queue.queue, { state, key, error });
+
+    return [
+      heading(queue.queue, { above: [["Jobs", "#/jobs"]], badges: queue.paused && badge("warn", "paused"), actions: pauseButton(queue) }),
+      findings(queue.findings, "warn"),
+      tabs("States", [["All", addressWith({ key, error }), !state], ...STATES.map(tab)]),
+      card({ id: "jobs", title: state ? `${capitalized(state)} jobs` : "All jobs", actions: changes },
+        filters({ state }, textField("Key", "key", query), textField("Error contains", "error", query)),
+        page.failure ? problem(page.failure) : jobTable(queue.queue, page.jobs),
+        cursorPager(query, page.next),
+      ),
+      idForm(queue.queue),
+      columns("settings", optionCard(queue), scheduleCard([queue])),
+    ];
+  },
+};
+
+// An owner of release 0.3.0 counts scheduled and retrying jobs together.
+const countOf = (queue, state) => (queue[state] === null ? `up to ${number(queue.delayed)}` : number(queue[state]));
+
+function queueTable(rows, empty) {
+  const name = ({ queue, paused, findings: found }) => [
+    link(addressOf(["jobs", queue]), queue),
+    paused && badge("warn", "paused"),
+    found.map(({ reason }) => toned("warn below", reason)),
+  ];
+  const count = (state) => (queue) =>
+    queue[state] === 0 ? toned("muted", "0") : link(addressOf(["jobs", queue.queue], { state }), toned(state === "dead" && "bad", countOf(queue, state)));
+
+  return table({
+    rows,
+    key: ({ queue }) => queue,
+    empty,
+    columns: [
+      { title: "Queue", cell: name },
+      ...STATES.map((state) => ({ title: capitalized(state), kind: "number", cell: count(state) })),
+      { title: "Done", kind: "number", cell: ({ done }) => number(done) },
+      { title: "Backlog", kind: "number", cell: ({ backlog_s: seconds }) => seconds !== null && duration(seconds) },
+    ],
+  });
+}
+
+function jobTable(queue, rows) {
+  return table({
+    rows,
+    key: (job) => job.id,
+    empty: "No job matches.",
+    columns: [
+      { title: "Job", cell: (job) => [link(addressOf(["jobs", queue, job.id]), job.id), job.key && toned("muted below", `key ${job.key}`)] },
+      { title: "State", kind: "short", cell: (job) => [stateBadge(job), stateOf(job) === "running" && toned("below", "on ", nodeName(job.node))] },
+      { title: "Content", cell: (job) => preview(job.body) },
+      { title: "Last error", cell: (job) => job.error && toned("bad", shortened(job.error)) },
+      { title: "Failures", kind: "number", cell: (job) => number(job.attempts) },
+      { title: "Time", kind: "short", cell: (job) => time(job.started_ms ?? job.due_ms) },
+      { title: "Actions", kind: "actions", cell: (job) => jobButtons(queue, job) },
+    ],
+  });
+}
+
+/** Returns a form that opens any job. No list has the jobs that have ended. */
+function idForm(queue) {
+  const form = filters({}, textField("Id of a job, also of one that has ended", "id", {}));
+  form.onsubmit = (event) => {
+    event.preventDefault();
+    const id = new FormData(event.currentTarget).get("id").trim();
+    if (id) location.hash = addressOf(["jobs", queue, id]);
+  };
+  return card({ id: "lookup", title: "Find one job" }, form);
+}
+
+function optionCard({ options, bytes: used, bytes_max: limit, done }) {
+  const values = Object.fromEntries(options.map(({ name, value }) => [name, value]));
+  return card({ id: "options", title: "Queue" }, facts({ Size: `${bytes(used)} of ${bytes(Number(limit))}`, Done: number(done), ...values }));
+}
+
+function scheduleCard(queues) {
+  const rows = queues.flatMap(({ queue, schedules }) => schedules.map((schedule) => ({ queue, ...schedule })));
+  return rows.length > 0 && card({ id: "schedules", title: "Schedules" }, table({
+    rows,
+    columns: [
+      { title: "Schedule", cell: ({ queue, name }) => `${queue}: ${name}` },
+      { title: "Times", cell: ({ cron }) => cron },
+      { title: "Next tick", kind: "short", cell: (schedule) => time(schedule.next_ms) },
+    ],
+  }));
+}
+
+function pauseButton({ queue, paused, ready }) {
+  const verb = paused ? "Resume" : "Pause";
+  const effect = paused
+    ? `Workers take jobs again. Ready now: ${number(ready)}.`
+    : "No further job starts, on any node, until you resume the queue. Running jobs finish, and new jobs are still stored.";
+
+  return actionButton(verb, () => ({
+    question: `${verb} the queue ${queue}?`,
+    effect,
+    confirm: verb,
+    async run() {
+      await change("PUT", ["queues", queue], { paused: !paused });
+      return `The queue ${queue} ${paused ? "runs again" : "is paused"}.`;
+    },
+  }));
+}

@@ -1,0 +1,151 @@
+//! Pages of the actors in the supervision tree. The node filters and sorts, because a whole tree can have many megabytes.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use macula_core::error_code::ErrorCode;
+use macula_core::path::Path;
+use macula_core::supervision::{ActorLoad, ChildState, TreeNode};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::count;
+use super::tree::{ActorStatus, HINT, RATE_PERIOD, parse};
+use crate::admin::dispatch::AdminCall;
+use crate::admin::failure::RequestFailure;
+use crate::admin::operation::Handler;
+
+/// Names of the orders of a list.
+pub const ORDERS: [&str; 5] = ["start", "mailbox", "load", "busy", "restarts"];
+
+/// Maximum number of actors on a page.
+const PAGE_ACTORS_MAX: usize = 1_000;
+
+/// An actor, and a page of the actors below it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ActorList {
+    /// The actor's path in the tree; by default the root.
+    pub path: Option<String>,
+    /// List the actors at any depth, and not only the children; by default false.
+    #[serde(default)]
+    pub recursive: bool,
+    /// Only actors whose paths contain this text; by default any.
+    pub contains: Option<String>,
+    /// Only actors that do not run; by default false.
+    #[serde(default)]
+    pub failing: bool,
+    /// The actors that come first: those with the fullest `mailbox`, the highest `load` in messages per second, the longest
+    /// `busy` handler, or the most `restarts`; by default `start`, which is the order of the tree.
+    pub sort: Option<String>,
+    /// Number of actors before the page; by default none.
+    #[serde(default)]
+    pub skip: u32,
+    /// Maximum number of actors. A page has at most 1000.
+    #[serde(default = "count::<100>")]
+    pub max: usize,
+}
+
+#[derive(Debug, Serialize, JsonSchema)]
+pub struct ActorListPage {
+    actor: ListedActor,
+    actors: Vec<ListedActor>,
+    /// Number of the actors on all pages.
+    count: usize,
+}
+
+/// Actor without its children.
+#[derive(Debug, Serialize, JsonSchema)]
+struct ListedActor {
+    #[serde(flatten)]
+    #[schemars(with = "ActorStatus")]
+    node: TreeNode,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(skip)]
+    load: Option<ActorLoad>,
+    /// Number of the actors below this one, at any depth.
+    descendants: usize,
+    /// Number of those that do not run.
+    descendants_failing: usize,
+}
+
+impl Handler for ActorList {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let path = self.path.as_deref().map_or_else(|| Ok(Path::root()), parse)?;
+        let order = self.sort.as_deref().unwrap_or("start");
+        if !ORDERS.contains(&order) {
+            let names = ORDERS.join(", ");
+            return Err(RequestFailure::invalid(format!("`sort` must be one of {names}")));
+        }
+
+        let unavailable = || RequestFailure::unavailable("the node is starting or stopping");
+        let observer = call.node.health.tree.get().ok_or_else(unavailable)?;
+        let loads = observer.actor_loads(RATE_PERIOD).await;
+        let root = observer.snapshot().await.ok_or_else(unavailable)?;
+
+        let mut all = Vec::new();
+        flatten(root, &loads, &mut all);
+        let Some(index) = all.iter().position(|actor| actor.node.path == path) else {
+            let reason = format!("no actor has the path {path}: {HINT}");
+            return Err(RequestFailure::new(ErrorCode::NotFound, reason));
+        };
+
+        // The descendants of an actor follow it in the list.
+        let actor = all.remove(index);
+        let below = all.into_iter().skip(index).take(actor.descendants);
+        let mut found: Vec<_> = below.filter(|it| self.selects(&path, &it.node)).collect();
+
+        // The sort is stable, so equal actors keep the order of the tree.
+        found.sort_by_key(|actor| Reverse(actor.rank(order)));
+        let count = found.len();
+        let page = found.into_iter().skip(usize::try_from(self.skip).unwrap_or(usize::MAX));
+        let actors = page.take(self.max.clamp(1, PAGE_ACTORS_MAX)).collect();
+        Ok(ActorListPage { actor, actors, count })
+    }
+}
+
+impl ActorList {
+    fn selects(&self, parent: &Path, actor: &TreeNode) -> bool {
+        let path = actor.path.as_str();
+        let is_child = path.rsplit_once('/').map_or("", |(above, _)| above) == parent.as_str();
+
+        (self.recursive || is_child)
+            && (!self.failing || actor.state != ChildState::Running)
+            && self.contains.as_deref().is_none_or(|text| path.contains(text))
+    }
+}
+
+impl ListedActor {
+    /// Returns the value by which one of the [`ORDERS`] sorts.
+    fn rank(&self, order: &str) -> u64 {
+        match (order, self.load) {
+            ("restarts", _) => self.node.restarts,
+            ("mailbox", Some(load)) => load.mailbox_len as u64,
+            // The bits of numbers that are not negative have the order of those numbers.
+            ("load", Some(load)) => load.messages_per_s.to_bits(),
+            ("busy", Some(load)) => load.busy_ms.unwrap_or(0),
+            _ => 0,
+        }
+    }
+}
+
+/// Appends an actor, and then its descendants. Returns the number of all these that do not run.
+fn flatten(
+    mut node: TreeNode,
+    loads: &BTreeMap<Path, ActorLoad>,
+    all: &mut Vec<ListedActor>,
+) -> usize {
+    let children = std::mem::take(&mut node.children);
+    let is_failing = node.state != ChildState::Running;
+    let load = loads.get(&node.path).copied();
+    let index = all.len();
+    all.push(ListedActor { node, load, descendants: 0, descendants_failing: 0 });
+
+    let failing = children.into_iter().map(|child| flatten(child, loads, all)).sum();
+    let descendants = all.len() - index - 1;
+    if let Some(actor) = all.get_mut(index) {
+        actor.descendants = descendants;
+        actor.descendants_failing = failing;
+    }
+    failing + usize::from(is_failing)
+}

@@ -107,9 +107,14 @@ const CHECKS: &[(&str, Check)] = &[
     ("entities", entities::hosts),
     ("jobs", entities::queues),
     ("readiness", mesh::readiness),
+    ("workload", workload_warnings),
     ("limits", other_warnings),
     ("failures", failures::failures),
 ];
+
+/// Checks that only read the reports of a running node. For a stopped one, they find nothing, which is no success.
+const NEED_NODE: &[&str] =
+    &[NAT, "clock", "voters", "entities", "jobs", "readiness", "workload", "limits", "failures"];
 
 pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
     let path = home::configuration(args.config.as_deref())?;
@@ -147,6 +152,9 @@ pub(super) fn run(args: &DoctorArgs) -> Result<(), CommandFailure> {
                 Some(kind) if *name == NAT => {
                     print_findings(style, &format!("{name} ({kind})"), found)?;
                 }
+                _ if context.status.is_none() && NEED_NODE.contains(name) => {
+                    print_styled(&format!("{} {name}", style.dim("skipped")))?;
+                }
                 _ => print_findings(style, name, found)?,
             }
         }
@@ -171,6 +179,13 @@ fn print_findings(style: AnsiStyle, name: &str, found: &[Finding]) -> anyhow::Re
     })
 }
 
+/// Returns the warnings about the actors of the program.
+fn workload_warnings(context: &CheckContext) -> Vec<Finding> {
+    let warnings = context.status.iter().flat_map(|status| &status.warnings);
+    let own = warnings.filter(|warning| warning.subsystem == "workload");
+    own.map(|warning| Finding { is_error: false, ..mesh::reported(warning) }).collect()
+}
+
 /// Returns the warnings of a running node, unless another check reports them. The node may have other settings and
 /// another clock than this command, so that check may find nothing.
 fn other_warnings(context: &CheckContext) -> Vec<Finding> {
@@ -180,7 +195,7 @@ fn other_warnings(context: &CheckContext) -> Vec<Finding> {
             "disk_low" => disk::space,
             "clock_skew" => mesh::clock,
             "members_unreachable" => mesh::nat,
-            _ if warning.subsystem == "jobs" => return false,
+            _ if matches!(warning.subsystem.as_str(), "jobs" | "workload") => return false,
             _ if mesh::explains_isolation(warning) => mesh::mesh,
             _ if is_voter_loss(warning) => mesh::voters,
             _ => return true,

@@ -146,7 +146,7 @@ pub(super) struct EntityFindArgs {
     kind: String,
     /// Name of the label.
     label: String,
-    /// List only this value.
+    /// List only this value. A value with several parts has commas between them.
     #[arg(allow_negative_numbers = true, conflicts_with_all = ["from", "before"])]
     value: Option<String>,
     /// List only values from this one on.
@@ -252,7 +252,11 @@ fn kinds(found: &EntityKindList) -> String {
     for status in &found.kinds {
         let kind = &status.kind;
         for host in &status.hosts {
-            let state = if host.leaving { "drained, or without store" } else { "serving" };
+            let state = match (&host.problem, host.leaving) {
+                (Some(_), _) => "failing",
+                (None, true) => "drained, or without store",
+                (None, false) => "serving",
+            };
             let name = node_name(&host.node, host.node_name.as_deref());
             hosts.push(json!({
                 "kind": kind, "host": name, "shards": host.shards, "state": state, "version": host.version,
@@ -365,8 +369,11 @@ fn stored(entity: &EntityData) -> String {
     });
     let rows: Vec<_> = reminders.chain(expiry).chain(messages).chain(keys).chain(calls).collect();
 
-    let state =
-        if entity.has_default_state { "the default state".to_owned() } else { line(&entity.state) };
+    let state = if entity.has_default_state {
+        "the default state (a volatile kind stores none)".to_owned()
+    } else {
+        line(&entity.state)
+    };
     let summary = report(&state, "", &table(&["waiting", "due", "content", "error"], &rows));
     let problem =
         Vec::from_iter(entity.problem.as_ref().map(|problem| json!({ "problem": problem })));

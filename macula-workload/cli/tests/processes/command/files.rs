@@ -52,7 +52,7 @@ fn commands_report_expired_certificate_and_missing_files() {
         "node.pem has expired\n        renew the certificate",
         "\nwrong   key: ",
         "\nok      seeds\nwrong   mesh: ",
-        "the node cannot start\nok      NAT\n",
+        "the node cannot start\nskipped NAT\nskipped clock\nskipped voters\n",
     ] {
         assert!(out.contains(words), "no {words:?} in {out}");
     }

@@ -9,7 +9,10 @@ export default defineConfig({
     alias: { "macula-client/react": `${client}/react.ts`, "macula-client": `${client}/index.ts` },
     dedupe: ["react", "prettier", "json-schema-to-typescript"],
   },
-  // `page.rs` serves the files by these names.
-  build: { rolldownOptions: { output: { entryFileNames: "[name].js", assetFileNames: "[name][extname]" } } },
+  // `page.rs` serves the files by these names, so each build replaces the files of the one before.
+  build: {
+    emptyOutDir: false,
+    rolldownOptions: { output: { entryFileNames: "[name].js", assetFileNames: "[name][extname]" } },
+  },
   server: { proxy: { "/app": { target: "http://127.0.0.1:8080", ws: true } } },
 });

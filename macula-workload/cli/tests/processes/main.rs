@@ -66,6 +66,7 @@ mod service;
 mod shop;
 mod soak;
 mod supervision;
+mod support;
 #[cfg(target_os = "linux")]
 mod threads;
 mod tokens;

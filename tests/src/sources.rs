@@ -65,7 +65,8 @@ pub fn sources() -> Vec<Source> {
         for entry in std::fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
-            if path.is_dir() && name != "target" && !name.starts_with('.') {
+            let is_foreign = name == "target" || name == "node_modules" || name.starts_with('.');
+            if path.is_dir() && !is_foreign {
                 walk(&path, found);
             } else if name.ends_with(".rs") {
                 found.push(path);

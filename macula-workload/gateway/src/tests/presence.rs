@@ -326,6 +326,10 @@ fn value_is_the_latest_of_its_user_and_is_never_stored() -> test::Result {
         assert_eq!(hall.stored_ids("macula-presence").await.len(), 1);
         assert!(hall.stored_ids("macula-presence-values").await.is_empty());
 
+        // A user may have the name of a kind, and the deletion of that user's prefix must not find its rosters.
+        let roster = hall.stored_ids("macula-presence").await.remove(0);
+        assert!(roster.split('/').nth(1).unwrap().starts_with('$'), "{roster}");
+
         phone.set(1);
         assert_has!(phone.next_error().await, {"type": "stale", "code": "invalid"});
         phone.set("x".repeat(511));

@@ -57,7 +57,7 @@ pub const EVENTS_LEN_MAX: u64 = 64 << 20;
 /// Maximum number of leases.
 pub const LEASES_MAX: usize = 100_000;
 
-/// Maximum number of keys with the same lease.
+/// Maximum number of keys with the same lease, other than the lease of a host of entities.
 pub const LEASE_KEYS_MAX: usize = 1_000;
 
 /// As [`LEASE_KEYS_MAX`], for keys of the [`PLACEMENT`] once `kv-large-commits` is active. A lone host has 129 for each kind.

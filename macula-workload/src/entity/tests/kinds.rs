@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::Node;
 use crate::entity::{Entities, Entity};
+use crate::test::{self, LocalMesh};
 use crate::tests::until;
 
 const KINDS: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
@@ -15,19 +15,26 @@ impl<const N: usize> Entity for Numbered<N> {
     const KIND: &str = KINDS[N];
 }
 
-#[tokio::test(start_paused = true)]
-async fn lone_host_owns_more_shards_than_an_ordinary_lease_has_keys() {
-    let node = Node::start().await.unwrap();
-    macro_rules! host {
-        ($($number:literal)*) => {
-            $(node.spawn_entities(Entities::<Numbered<$number>>::new()).await.unwrap();)*
-        };
-    }
-    host!(0 1 2 3 4 5 6 7 8);
+#[test]
+fn lone_host_owns_more_shards_than_an_ordinary_lease_has_keys_while_a_voter_is_down() -> test::Result
+{
+    LocalMesh::simulated(3).run(async |mesh| {
+        let node = mesh.node(0);
+        mesh.crash(2).await;
+        until(async || node.mesh().membership().members().len() == 1).await;
 
-    until(async || {
-        let kinds = node.entities().placement().await.unwrap().kinds;
-        kinds.len() == KINDS.len() && kinds.iter().all(|kind| kind.free == 0)
+        macro_rules! host {
+            ($($number:literal)*) => {
+                $(node.spawn_entities(Entities::<Numbered<$number>>::new()).await?;)*
+            };
+        }
+        host!(0 1 2 3 4 5 6 7 8);
+
+        until(async || {
+            let kinds = node.entities().placement().await.unwrap().kinds;
+            kinds.len() == KINDS.len() && kinds.iter().all(|kind| kind.free == 0)
+        })
+        .await;
+        Ok(())
     })
-    .await;
 }

@@ -125,13 +125,22 @@ impl StoreServer {
     /// only a command that would be refused otherwise gets one. A wide one gets none, because its sender can make narrow ones.
     fn takes_large_entry(&self, member: &KvMember, command: &Command, is_blind: bool) -> bool {
         let Command::Txn(txn) = command else { return false };
-        let exceeds_limit = if is_claim(txn) {
-            // A claim that is refused behind other entries is repeated by its host, and then meets the full lease here.
-            matches!(member.state().check_leases(&txn.then, false), Err(KvRejection::Full { .. }))
-        } else {
-            is_blind && !is_wide(command) && member.state().check_found_len(&txn.then).is_err()
-        };
-        exceeds_limit && self.rollout(member, Feature::KvLargeCommits) == Rollout::Active
+        if !is_claim(txn) {
+            let exceeds_limit =
+                is_blind && !is_wide(command) && member.state().check_found_len(&txn.then).is_err();
+            return exceeds_limit
+                && self.rollout(member, Feature::KvLargeCommits) == Rollout::Active;
+        }
+
+        // A claim that is refused behind other entries is repeated by its host, and then meets the full lease here.
+        let checked = member.state().check_leases(&txn.then, false);
+        let exceeds_limit = matches!(checked, Err(KvRejection::Full { .. }));
+
+        // Hosts claim the most shards after the crash of another one, which is often a member. Waiting for that member would
+        // leave its entities without an owner. The price is that it cannot return with an earlier release.
+        exceeds_limit
+            && self.rollout_assuming(member, Feature::KvLargeCommits, FeatureSet::ALL)
+                == Rollout::Active
     }
 
     /// Applies the encoded commands of a batch. Each has its own revision, and its own response.
@@ -176,14 +185,24 @@ impl StoreServer {
 
     /// Returns the state of a feature that all voters and learners need.
     pub(in crate::kv) fn rollout(&self, member: &KvMember, feature: Feature) -> Rollout {
-        let members = member.members();
-        let call = &self.0.call;
         // A member that has left the mesh may return with an earlier release, as long as that can follow the log.
         let assumed = if member.state().has_shared_entries() {
             FeatureSet::ALL.without(&[Feature::KvLargeCommits])
         } else {
             FeatureSet::NONE
         };
+        self.rollout_assuming(member, feature, assumed)
+    }
+
+    /// As [`rollout`](Self::rollout), if members that have left the mesh have the `assumed` features.
+    fn rollout_assuming(
+        &self,
+        member: &KvMember,
+        feature: Feature,
+        assumed: FeatureSet,
+    ) -> Rollout {
+        let members = member.members();
+        let call = &self.0.call;
         let nodes = members.voters.union(&members.learners).filter_map(|member| member.node().ok());
         let announced = nodes.map(|node| (node, call.features_of(node).unwrap_or(assumed)));
         feature.rollout(call.features_of(self.0.node).unwrap_or_default(), announced)

@@ -10,6 +10,7 @@ use super::txn::{JobMove, QueueRow, QueueTxn, ROW_KEY_LEN, lower_to};
 use super::uniqueness;
 use super::view::{MissingRows, StepStop};
 use crate::batch::{JobBatchSize, request_rows};
+use crate::history::JobHistory;
 use crate::limits::BATCH_LEN;
 use crate::rows::{
     self, ENTITY_NUMBERS, JobDigest, JobEntry, JobFailures, JobOnceRow, decode, encode,
@@ -74,6 +75,7 @@ impl EnqueueOperation {
             new.job.is_cancelled = false;
             new.job.at_ms = new.job.due_ms.unwrap_or(txn.now_ms);
             new.job.failures = JobFailures::default();
+            new.job.history = JobHistory::default();
             new.job.schedule = None;
             new.job.freed = None;
             new.job.result = None;

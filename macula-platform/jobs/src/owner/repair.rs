@@ -9,7 +9,7 @@ use super::losses::LOST;
 use super::retention;
 use super::txn::QueueTxn;
 use super::view::StepStop;
-use crate::history::{JobHistoryEntry, JobHistoryKind};
+use crate::history::{JobHistory, JobHistoryEntry, JobHistoryKind};
 use crate::rows::{self, BLOCKED, JOB_TABLES, JobEntry, JobFailures, READY, decode_jobs};
 use crate::status::{JobPage, JobPosition, JobState, StoredJob};
 use crate::wire::{JobChangeReply, JobRepair};
@@ -175,7 +175,11 @@ pub(super) fn apply(
 ) -> Result<(), Error> {
     match repair {
         JobRepair::Retry => retry(txn, state, job),
-        JobRepair::Delete => cancel(txn, state, job, "an operator has deleted the job")?,
+        JobRepair::Delete => {
+            // The errors may quote the content, and a kept result would outlast the deletion.
+            let job = JobEntry { history: JobHistory::default(), ..job };
+            cancel(txn, state, job, "an operator has deleted the job")?;
+        }
     }
     Ok(())
 }

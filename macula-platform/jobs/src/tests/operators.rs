@@ -92,6 +92,11 @@ async fn history_has_the_latest_failures_and_outlasts_a_retry_and_the_end() {
     let kinds = Vec::from_iter(done.history.iter().map(|entry| entry.kind));
     assert_eq!(kinds, [&[Failed; 5][..], &[Retried], &[Failed; 4]].concat());
     assert_eq!(kinds.len(), HISTORY_MAX);
+
+    let id = cluster.jobs.enqueue(&task(1, &[Step::GiveUp])).await.unwrap().id;
+    cluster.until(|it| it.dead == 1).await;
+    assert_eq!(cluster.queue.delete(&id).await, Ok(true));
+    assert_eq!(cluster.queue.get(&id).await.unwrap().unwrap().history, []);
 }
 
 #[tokio::test(start_paused = true)]

@@ -91,7 +91,7 @@ pub(super) enum JobCommand {
         #[command(flatten)]
         target: TargetArgs,
     },
-    /// Show a queue, or one job with its content and its last error.
+    /// Show a queue, or one job with its content, its last error and its history.
     #[command(after_help = "Examples:\n  macula job show mail\n  macula job show mail mail-17")]
     Show {
         #[command(flatten)]

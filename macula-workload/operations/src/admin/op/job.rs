@@ -192,7 +192,7 @@ impl JobList {
                 }
 
                 let page = selection.list(Some(&after), max - jobs.len()).await?;
-                len += page.jobs.iter().map(|job| job.body.len()).sum::<usize>();
+                len += page.jobs.iter().map(variable_len).sum::<usize>();
                 jobs.extend(page.jobs.into_iter().map(|job| fields(job, names)));
                 next = page.next;
             }
@@ -323,6 +323,12 @@ fn fields(job: StoredJob, names: &NodeNameMap) -> JobFields {
         started_ms: job.started_ms,
         cancelling: job.is_cancelling,
     }
+}
+
+/// Returns the length of those parts of a job that can be long.
+fn variable_len(job: &StoredJob) -> usize {
+    let errors = job.history.iter().filter_map(|entry| entry.error.as_ref()).chain(&job.error);
+    job.body.len() + errors.map(String::len).sum::<usize>()
 }
 
 fn parse_state(name: &str) -> Option<JobState> {

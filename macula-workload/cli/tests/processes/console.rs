@@ -27,11 +27,23 @@ fn console_asks_for_tokens_names_failures_and_outlives_its_node() {
     tab.enter_token("needs a token", &program.token("reader.token"));
     tab.shows("#node-name", "a");
     tab.shows("#actor", "Incarnation\n1");
+
+    // The audit has each denial, so the refreshes of a page do not repeat a denied read.
+    tab.open("#/gateway");
+    tab.shows("#users", "lacks the scope");
+    let count = |path| {
+        tab.run(&format!("return performance.getEntriesByType('resource').filter((entry) => entry.name.includes('{path}')).length"))
+    };
+    until("the page has refreshed", || count("/gateways").as_u64() > Some(1));
+    assert_eq!(count("/gateway-clients"), 1);
+
+    tab.open("#/actors/workload/fragile");
     tab.click("main", "Restart");
     tab.confirm("The state in memory is lost");
     tab.shows("#token-dialog", "lacks the scope \"operate\"");
     assert_eq!(program.fragile.incarnation(), 1);
-    tab.enter_token("has refused this action", &program.token("admin.token"));
+    tab.enter_token("has refused this action", "mistyped");
+    tab.enter_token("does not know this token", &program.token("admin.token"));
     tab.shows("#actor", "Incarnation\n2");
     // The browser logs each refused request.
     assert!(tab.errors().iter().all(|error| error.contains("401") || error.contains("403")));
@@ -153,6 +165,11 @@ fn console_finds_repairs_and_deletes_entities() {
     tab.search("prefix", "acme/1");
     tab.shows("#entities", "10 on this page");
 
+    tab.click(".tabs", "With waiting work");
+    tab.shows("#entities tbody", "the pager is off");
+    tab.open("#/entities/chat?label=status&match=from&value=acme,f");
+    tab.shows("#entities tbody tr", "acme,open");
+
     tab.click(".tabs", "By status");
     tab.search("value", "acme,escalated");
     tab.shows("#entities", "1 on this page");
@@ -226,6 +243,9 @@ fn console_filters_and_changes_jobs_and_shows_their_history() {
     // In a paused queue, a retried job stays ready.
     tab.act(".heading", "Pause", "No further job starts", "is paused");
     tab.click(".tabs", "Dead 2");
+    tab.run("document.querySelector('[name=error]').value = 'bounces 2'");
+    tab.click("#jobs", "Retry all");
+    tab.shows("#outcome", "Press Search first");
     tab.search("error", "bounces 2");
     tab.lacks("#jobs", &bounced[0]);
     tab.act("#jobs", "Retry all", "Retry 1 dead job of mail?", "1 job was retried");
@@ -237,8 +257,7 @@ fn console_filters_and_changes_jobs_and_shows_their_history() {
     tab.shows("#history", "An operator retried the job");
     tab.shows("#history", "Became a dead letter");
 
-    let changes = program.audit().into_iter().filter(|action| !action.contains("dry_run"));
-    assert_eq!(changes.count(), 5);
+    assert_eq!(program.audit().len(), 5, "{:?}", program.audit());
     assert_eq!(tab.errors(), Vec::<String>::new());
     program.stop();
 }

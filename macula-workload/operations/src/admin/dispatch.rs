@@ -134,7 +134,8 @@ impl dyn SingleRequest {
             Err(failure) => Err(failure),
         };
         if let Some(action) = &mut action {
-            action.refusal = response.as_ref().err().map(|failure| failure.message.clone());
+            let failure = response.as_ref().map_or_else(Some, |done| done.shortfall.as_ref());
+            action.refusal = failure.map(|failure| failure.message.clone());
         }
         response
     }

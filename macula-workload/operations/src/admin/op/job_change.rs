@@ -11,6 +11,7 @@ use super::job_queue::open;
 use crate::admin::dispatch::AdminCall;
 use crate::admin::failure::RequestFailure;
 use crate::admin::operation::Handler;
+use crate::admin::scope::AdminScope;
 
 /// Retry, cancel or delete jobs.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -51,6 +52,10 @@ impl Handler for JobChange {
             1
         };
         Ok(ChangedJobs { queue: self.queue, count })
+    }
+
+    fn is_audited(&self, _scope: AdminScope) -> bool {
+        !self.dry_run
     }
 }
 

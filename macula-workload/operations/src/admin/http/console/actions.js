@@ -1,6 +1,6 @@
 // Actions of the operator. Each one says what it will do, waits for a confirmation, and reports its outcome.
 
-import { Refused, setToken } from "./api.js";
+import { isKnownToken, isUnanswered, Refused, setToken } from "./api.js";
 import { $, patch } from "./dom.js";
 import { button } from "./parts.js";
 
@@ -8,6 +8,7 @@ import { button } from "./parts.js";
 const SUCCESS_SHOWN_MS = 8000;
 
 let outcomeTimer;
+let isAsking = false;
 
 /**
  * Returns the button of an action.
@@ -18,32 +19,55 @@ let outcomeTimer;
  */
 export const actionButton = (text, plan, kind) => button(text, () => perform(plan), kind);
 
+/** Closes an open question, which belongs to the page that the operator has left. */
+export const withdrawQuestion = () => $("action-dialog").close("");
+
 /** Asks for a token. Returns true if the operator has entered one. */
 export async function askForToken(reason) {
+  if ($("token-dialog").open) return false;
+
   patch($("token-reason"), reason);
   $("token-input").value = "";
   $("token-cancel").onclick = () => $("token-dialog").close("");
 
   const isGiven = await isConfirmed($("token-dialog"));
-  if (isGiven) setToken($("token-input").value);
+  const token = $("token-input").value;
   $("token-input").value = "";
-  return isGiven;
+  if (!isGiven) return false;
+
+  // A mistyped token must not replace one that works.
+  if (!(await isKnownToken(token))) return askForToken("The node does not know this token.");
+  setToken(token);
+  return true;
 }
 
 async function perform(plan) {
-  try {
-    const action = await withToken(plan);
-    if (typeof action === "string") return report("muted", action);
-    if (!(await confirm(action))) return;
+  // A second click must not open a second question.
+  if (isAsking) return;
+  isAsking = true;
+  const action = await confirmed(plan);
+  isAsking = false;
+  if (!action) return;
 
-    report("muted", "Waiting for the node…");
+  report("muted", "Waiting for the node…");
+  try {
     report("good", await withToken(action.run));
   } catch (error) {
-    // `fetch` fails with a `TypeError` if no response arrives.
-    const isUnknown = error instanceof TypeError;
-    report("bad", isUnknown ? "The node has not responded. The action may have run." : `The action has failed: ${error.message}`);
+    const isUnknown = isUnanswered(error) || error.code === "unknown";
+    report("bad", `${isUnknown ? "The action may have run" : "The action has failed"}: ${error.message}`);
   }
   dispatchEvent(new Event("refresh"));
+}
+
+/** Returns the action of a plan, if the operator confirms it. */
+async function confirmed(plan) {
+  try {
+    const action = await withToken(plan);
+    if (typeof action === "string") report("muted", action);
+    else if (await confirm(action)) return action;
+  } catch (error) {
+    report("bad", `Nothing was changed: ${error.message}`);
+  }
 }
 
 /** Makes a request, and repeats it with each other token that the operator enters. A refused token has changed nothing. */
@@ -59,9 +83,6 @@ async function withToken(request) {
 }
 
 function confirm({ question, effect, confirm: text, isFinal }) {
-  // The plan of a second click may arrive while the dialog shows that of the first.
-  if ($("action-dialog").open) return false;
-
   patch($("action-title"), question);
   patch($("action-effect"), effect);
   patch($("action-confirm"), text);

@@ -5,7 +5,19 @@ const TOKEN_KEY = `macula-token ${location.pathname}`;
 
 const RECONNECT_DELAY_MS = 1000;
 
-export const setToken = (token) => sessionStorage.setItem(TOKEN_KEY, token.trim());
+/** Time limit of a read. The node ends its own work within 50 s. */
+const READ_TIMEOUT_MS = 60_000;
+
+/** Time for which a read that the token may not make is not repeated, in milliseconds. */
+const DENIAL_TTL_MS = 300_000;
+
+/** Denied reads, by their URLs. The node audits each denial, so a page that repeated them would flood the audit. */
+const denials = new Map();
+
+export function setToken(token) {
+  sessionStorage.setItem(TOKEN_KEY, token.trim());
+  denials.clear();
+}
 
 /** The node has responded with an error. */
 export class Refused extends Error {
@@ -21,6 +33,18 @@ export class Refused extends Error {
   }
 }
 
+/** Returns true if a request has got no response of the node. The error of a proxy has no code. */
+export function isUnanswered(error) {
+  if (error instanceof Refused) return !error.code && error.status >= 500;
+  return error instanceof TypeError || error.name === "TimeoutError";
+}
+
+/** Returns false if the node rejects a token. A token that only lacks a scope is known. */
+export async function isKnownToken(token) {
+  const response = await fetch("api/v1/gateways", { headers: headersOf(token.trim()) }).catch(() => undefined);
+  return response?.status !== 401;
+}
+
 /** Returns a query with the parameters that have a value, or an empty text. */
 export function queryOf(parameters) {
   const given = Object.entries(parameters).filter(([, value]) => ![undefined, null, false, ""].includes(value));
@@ -29,7 +53,7 @@ export function queryOf(parameters) {
 
 /** Reads an operation of the API, whose path has these segments. */
 export async function read(segments, parameters = {}) {
-  const response = await send(urlOf(segments, parameters));
+  const response = await send(urlOf(segments, parameters), { signal: AbortSignal.timeout(READ_TIMEOUT_MS) });
   return response.json();
 }
 
@@ -43,7 +67,7 @@ export async function change(method, segments, body) {
 }
 
 export async function readMetrics() {
-  const response = await send("metrics");
+  const response = await send("metrics", { signal: AbortSignal.timeout(READ_TIMEOUT_MS) });
   return response.text();
 }
 
@@ -73,13 +97,21 @@ function urlOf(segments, parameters) {
   return `api/v1/${segments.map(encodeURIComponent).join("/")}${queryOf({ ...parameters, large_integers: "text" })}`;
 }
 
+const headersOf = (token) => (token ? { Authorization: `Bearer ${token}` } : {});
+
 async function send(url, options = {}) {
-  const token = sessionStorage.getItem(TOKEN_KEY);
-  const response = await fetch(url, { ...options, headers: token ? { Authorization: `Bearer ${token}` } : {} });
+  if (denials.has(url)) throw denials.get(url);
+
+  const response = await fetch(url, { ...options, headers: headersOf(sessionStorage.getItem(TOKEN_KEY)) });
   if (response.ok) return response;
 
   // The errors of a proxy are no JSON.
-  throw new Refused(response.status, await response.json().catch(() => ({})));
+  const refusal = new Refused(response.status, await response.json().catch(() => ({})));
+  if (refusal.needsToken && !options.method) {
+    denials.set(url, refusal);
+    setTimeout(() => denials.delete(url), DENIAL_TTL_MS);
+  }
+  throw refusal;
 }
 
 /** Parses server-sent events. `EventSource` cannot send a token in a header. */

@@ -3,9 +3,9 @@
 // A page has a function `load` of its address, which reads from the node, and a function `render` of that result and the
 // address. The frame repeats both.
 
-import { askForToken } from "./actions.js";
+import { askForToken, withdrawQuestion } from "./actions.js";
 import { currentAddress } from "./address.js";
-import { Refused, setToken } from "./api.js";
+import { isUnanswered, setToken } from "./api.js";
 import { $, escaped, patch } from "./dom.js";
 import { followEvents, nameOf, refreshStatus, status } from "./node.js";
 import { actorsPage } from "./pages/actors.js";
@@ -23,6 +23,15 @@ const REFRESH_INTERVAL_MS = 2000;
 
 /** A refresh waits this many times as long as the last one took, so that an open console never keeps a large node busy. */
 const IDLE_FACTOR = 5;
+const REFRESH_DELAY_MAX_MS = 20_000;
+
+/** Time without a response after which the header says so. */
+const SILENCE_MS = 5000;
+
+/** Time for which a page is not refreshed after the pointer has moved over a table, so that no row moves below a click. */
+const POINTER_HOLD_MS = 3000;
+
+const SILENT = "The node does not respond. This page continues as soon as it does.";
 
 const THEME_KEY = "macula-theme";
 
@@ -50,8 +59,9 @@ let refreshTimer;
 let shown = {};
 
 let followsEvents = false;
+let pointedAt = -Infinity;
 
-async function refreshPage() {
+async function refreshPage({ isTimed = false } = {}) {
   clearTimeout(refreshTimer);
   const load = ++latestLoad;
   const began = performance.now();
@@ -65,9 +75,10 @@ async function refreshPage() {
   const content = await contentOf(page, { names: rest, query: address.query }, address);
   if (load !== latestLoad) return;
 
-  if (content) show(content, address);
+  const isHeld = isTimed && performance.now() - pointedAt < POINTER_HOLD_MS;
+  if (content && !isHeld) show(content, address);
   $("page").setAttribute("aria-busy", false);
-  refreshTimer = setTimeout(() => whenVisible(refreshPage), delayAfter(began, page.intervalMs));
+  refreshTimer = setTimeout(() => whenVisible(() => refreshPage({ isTimed: true })), delayAfter(began, page.intervalMs));
 }
 
 /** Returns the content of a page, or nothing if the shown content is still the best. */
@@ -75,8 +86,7 @@ async function contentOf(page, parameters, address) {
   try {
     return page.render(await page.load(parameters), parameters);
   } catch (failure) {
-    const isAway = failure instanceof TypeError && document.body.classList.contains("away");
-    if (isAway && address.hash === shown.hash) return undefined;
+    if (isUnanswered(failure) && address.hash === shown.hash) return undefined;
 
     const section = address.segments[0] ?? "";
     const title = failure.code === "not_found" ? "Not found" : "This page cannot be shown";
@@ -93,11 +103,9 @@ function show(content, address) {
   // The fields follow the address, for example after the browser's button for going back.
   if (address.hash !== shown.hash) {
     for (const form of main.querySelectorAll("form")) form.reset();
+    scrollTo(0, history.state?.scrollY ?? 0);
   }
-  if (isOtherPage && shown.path !== undefined) {
-    main.focus({ preventScroll: true });
-    scrollTo(0, 0);
-  }
+  if (isOtherPage && shown.path !== undefined) main.focus({ preventScroll: true });
 
   shown = address;
   const name = status ? escaped(nameOf(status.node)) : "";
@@ -113,6 +121,7 @@ function markCurrentLink(section) {
 
 /** Shows whether the node is ready. Returns the error if the node refuses the token. */
 async function refreshHeader() {
+  const silence = setTimeout(() => showReadiness("disconnected", SILENT), SILENCE_MS);
   try {
     await refreshStatus();
     patch($("node-name"), nameOf(status.node));
@@ -122,11 +131,12 @@ async function refreshHeader() {
     if (!followsEvents) await followEvents();
     followsEvents = true;
   } catch (failure) {
-    if (failure instanceof Refused) {
-      showReadiness("refused", `The node refuses the console: ${failure.message}`);
-      return failure;
-    }
-    showReadiness("disconnected", "The node does not respond. This page continues as soon as it does.");
+    if (isUnanswered(failure)) return showReadiness("disconnected", SILENT);
+
+    showReadiness("refused", `The node refuses the console: ${failure.message}`);
+    return failure;
+  } finally {
+    clearTimeout(silence);
   }
 }
 
@@ -141,12 +151,19 @@ function showReadiness(state, notice) {
 
 async function keepHeaderFresh() {
   const began = performance.now();
-  // A node that waits for a token would record each further request as a denial.
-  if (!$("token-dialog").open) await refreshHeader();
+  await refreshHeader();
   setTimeout(() => whenVisible(keepHeaderFresh), delayAfter(began));
 }
 
-const delayAfter = (began, intervalMs = REFRESH_INTERVAL_MS) => Math.max(intervalMs, IDLE_FACTOR * (performance.now() - began));
+function delayAfter(began, intervalMs = REFRESH_INTERVAL_MS) {
+  const idleMs = IDLE_FACTOR * (performance.now() - began);
+  return Math.min(Math.max(intervalMs, idleMs), REFRESH_DELAY_MAX_MS);
+}
+
+/** Keeps the position of the page in its entry of the history. A browser would restore it before the content has arrived. */
+function rememberScroll() {
+  if (location.hash === shown.hash) history.replaceState({ scrollY }, "");
+}
 
 function whenVisible(task) {
   if (document.hidden) document.addEventListener("visibilitychange", task, { once: true });
@@ -181,8 +198,14 @@ async function start() {
     refusal = await refreshHeader();
   }
 
-  addEventListener("refresh", refreshPage);
+  history.scrollRestoration = "manual";
+  addEventListener("click", rememberScroll, { capture: true });
+  addEventListener("pointermove", ({ target }) => {
+    if (target.closest?.("tbody")) pointedAt = performance.now();
+  });
+  addEventListener("refresh", () => refreshPage());
   addEventListener("hashchange", () => {
+    withdrawQuestion();
     takeToken();
     refreshPage();
   });

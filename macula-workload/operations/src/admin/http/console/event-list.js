@@ -18,8 +18,12 @@ export function isFailure(event) {
 /** Returns the first rows of some events. An actor that fails again and again has one row for each text, with a count. */
 export function eventTable(events, { max, empty, hasOneSubject }) {
   const rows = new Map();
+  let process = 0;
   for (const event of events.filter(addsNews)) {
-    const key = JSON.stringify([event.kind, event.path, textOf(event), event.kind === "action" && event.sequence]);
+    // Each process of the node starts its actors, which is no repetition.
+    if (event.restarted) process += 1;
+
+    const key = JSON.stringify([process, event.kind, event.path, textOf(event), event.kind === "action" && event.sequence]);
     if (rows.has(key)) rows.get(key).count += 1;
     else rows.set(key, { key, event, count: 1 });
   }

@@ -34,7 +34,11 @@ export const millis = (ms) => (ms >= 10_000 ? duration(ms / 1000) : `${ms.toFixe
 export function time(ms) {
   const date = new Date(Number(ms));
   if (Number.isNaN(date.getTime())) return "never";
-  return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString();
+
+  // The log and the command use UTC, so the zone is named.
+  const zone = { timeZoneName: "short" };
+  const isToday = date.toDateString() === new Date().toDateString();
+  return isToday ? date.toLocaleTimeString(undefined, zone) : date.toLocaleString(undefined, zone);
 }
 
 export const words = (name) => name.replaceAll("_", " ");

@@ -47,7 +47,9 @@ export const entityListPage = {
     const [placement, page] = await Promise.all([tryRead(["entities"]), readPage(kind, query)]);
     const labels = placement.kinds?.find((other) => other.kind === kind)?.labels ?? [];
 
-    const rows = page.rows ?? page.entities ?? page.ids?.map((id) => ({ id })) ?? [];
+    if (query.waiting) return { ...page, rows: page.entities ?? [], labels };
+
+    const rows = page.rows ?? page.ids?.map((id) => ({ id })) ?? [];
     const unread = [...rows];
     const readNext = async () => {
       for (let row = unread.shift(); row; row = unread.shift()) row.entity = await tryRead(["entities", kind, row.id]);
@@ -68,7 +70,7 @@ export const entityListPage = {
       card({ id: "entities", title: "Entities", summary: `${number(rows.length)} on this page` },
         searchForm(query),
         partial && note(toned("warn", "The list may be incomplete: the label is new or has changed, or the kind has no host.")),
-        failure ? problem(failure) : entityTable(kind, rows, query),
+        failure ? problem(failure) : (query.waiting ? waitingTable : entityTable)(kind, rows, query),
         cursorPager(query, next),
       ),
     ];
@@ -79,7 +81,9 @@ function readPage(kind, { label, waiting, prefix, after, value, match, reverse }
   if (waiting) return tryRead(["entity-waiting", kind], { after });
   if (!label) return tryRead(["entities", kind], { prefix, after, max: PAGE_ENTITIES });
 
-  const condition = { [match || "prefix"]: value };
+  // A range applies to the part behind the prefix. A backslash escapes a comma.
+  const [, first, last] = /^(?:((?:[^\\]|\\.)*),)?((?:[^\\,]|\\.?)*)$/s.exec(value ?? "");
+  const condition = match ? { prefix: first, [match]: last.replace(/\\(.)/gs, "$1") } : { prefix: value };
   return tryRead(["entity-labels", kind, label], { ...condition, reverse, after, rows: true, max: PAGE_ENTITIES });
 }
 
@@ -88,13 +92,13 @@ function searchForm(query) {
   if (!query.label) return filters({}, textField("Id begins with", "prefix", query));
 
   return filters({ label: query.label },
-    choiceField("Label", "match", query, { "": "is, or begins with the parts", from: "is at least", before: "is less than" }),
+    choiceField("Label", "match", query, { "": "is, or begins with the parts", from: "has a last part of at least", before: "has a last part below" }),
     textField("Value, with commas between parts", "value", query),
     checkField("Greatest first", "reverse", query),
   );
 }
 
-function entityTable(kind, rows, { label }) {
+function entityTable(kind, rows, { label, after }) {
   const isRead = (cell) => ({ entity }) => !entity.failure && cell(entity);
   const entries = (entity) => entity.collections.reduce((sum, collection) => sum + Number(collection.entries), 0);
 
@@ -102,15 +106,28 @@ function entityTable(kind, rows, { label }) {
     rows,
     // An entity has one row for each value of a label.
     key: ({ id, parts }) => JSON.stringify([id, parts]),
-    empty: "No stored entity matches.",
+    empty: after ? "No further entity matches." : "No stored entity matches.",
     columns: [
       { title: "Id", cell: ({ id }) => link(addressOf(["entities", kind, id]), id) },
-      label && { title: label, cell: ({ parts }) => parts.join(", ") },
+      label && { title: label, cell: ({ parts }) => parts.map((part) => part.replace(/[\\,]/g, "\\$&")).join(",") },
       { title: "State", cell: statePreview },
       { title: "Size", kind: "number", cell: isRead((entity) => bytes(entity.state_bytes)) },
       { title: "Entries", kind: "number", cell: isRead((entity) => entity.collections.length > 0 && number(entries(entity))) },
       { title: "Waiting work", cell: isRead(waitingWork) },
     ].filter(Boolean),
+  });
+}
+
+function waitingTable(kind, rows) {
+  return table({
+    rows,
+    key: (row) => row.id,
+    empty: "No work waits.",
+    columns: [
+      { title: "Id", cell: ({ id }) => link(addressOf(["entities", kind, id]), id) },
+      { title: "Messages", kind: "number", cell: ({ messages }) => `${messages >= INBOX_MAX ? "at least " : ""}${messages}` },
+      { title: "Last error", cell: ({ error }) => error && toned("bad", shortened(error)) },
+    ],
   });
 }
 

@@ -1,11 +1,11 @@
 // One job with its history, and the changes of jobs.
 
 import { actionButton } from "../actions.js";
-import { addressOf, entityAddress } from "../address.js";
+import { addressOf, currentAddress, entityAddress } from "../address.js";
 import { change, read } from "../api.js";
 import { counted, number, time } from "../format.js";
 import { learnNames, nodeName } from "../node.js";
-import { badge, block, card, columns, facts, heading, json, link, note, table, toned } from "../parts.js";
+import { badge, block, card, columns, facts, heading, json, link, note, preview, table, toned } from "../parts.js";
 
 const TONES = { running: "good", done: "good", retrying: "warn", cancelling: "warn", dead: "bad", failed: "bad" };
 
@@ -32,6 +32,8 @@ const STATE_TEXTS = {
   failed: "Was given up",
   cancelled: "Was cancelled",
 };
+
+const REPORTED = "If a job has told its entity of the failure, only that entity can enqueue the work again.";
 
 // Kinds of change. `title` gets the words for some jobs, and `effect` is true of one job and of many.
 const RETRY = {
@@ -91,7 +93,7 @@ export const jobPage = {
       heading(job.id, { above, badges: stateBadge(job), actions: jobButtons(queue, job) }),
       card({ id: "job", title: "Job" },
         facts({ Key: job.key, Priority: job.priority, Failures: number(job.attempts), Entity: entity && link(entityAddress(entity), entity) }),
-        isReported(job) && note("The entity was told of the failure, so only the entity can enqueue this work again."),
+        isReported(job) && note(REPORTED),
       ),
       historyCard(job),
       columns("content",
@@ -121,11 +123,17 @@ export function jobButtons(queue, job) {
   const possible = (CHANGES.get(stateOf(job)) ?? []).filter((kind) => kind !== RETRY || !isReported(job));
   const planOf = (kind) => ({
     question: `${kind.title(`the job ${job.id}`)}?`,
-    effect: kind.effect,
+    effect: [kind.effect, toned("below", preview(job.body))],
     confirm: kind.title("the job"),
     isFinal: kind.isFinal,
     async run() {
+      // A colleague may have retried the job while the question was open.
+      const [current] = (await read(["jobs", queue], { id: job.id })).jobs;
+      if (!CHANGES.get(stateOf(current))?.includes(kind)) throw new Error(`the job is ${stateOf(current)} now, so nothing was changed`);
+
       await requestChange(queue, kind, { jobs: job.id });
+      // The page of a job that has ended may have nothing to show.
+      if (kind.isFinal && currentAddress().segments.length > 2) location.hash = addressOf(["jobs", queue]);
       return `The job ${job.id} was ${kind.past}.`;
     },
   });
@@ -136,8 +144,12 @@ export function jobButtons(queue, job) {
 export function changeButtons(queue, { state, key, error }) {
   const selection = { jobs: state, key, error };
   const planOf = async (kind) => {
+    const typed = new FormData(document.querySelector("#jobs form"));
+    const isApplied = typed.get("key") === (key ?? "") && typed.get("error") === (error ?? "");
+    if (!isApplied) return "Press Search first, so that the list shows the jobs that you would change.";
+
     const { count } = await requestChange(queue, kind, { ...selection, dry_run: true });
-    if (count === 0) return `None of these jobs can be ${kind.past}.`;
+    if (count === 0) return `None of these jobs can be ${kind.past}. ${kind === RETRY ? REPORTED : ""}`;
 
     const conditions = [key && `the key "${key}"`, error && `"${error}" in their last errors`].filter(Boolean);
     const filter = conditions.length > 0 ? ` with ${conditions.join(" and ")}` : "";

@@ -37,7 +37,7 @@ export const queuesPage = {
 export const jobListPage = {
   async load({ names: [name], query: { state, key, error, after } }) {
     const [queue, page] = await Promise.all([
-      read(["queues", name]),
+      readQueue(name),
       tryRead(["jobs", name], { state, key, error, after, max: PAGE_JOBS }),
     ]);
     return { queue, page };
@@ -55,7 +55,7 @@ export const jobListPage = {
       tabs("States", [["All", addressWith({ key, error }), !state], ...STATES.map(tab)]),
       card({ id: "jobs", title: state ? `${capitalized(state)} jobs` : "All jobs", actions: changes },
         filters({ state }, textField("Key", "key", query), textField("Error contains", "error", query)),
-        page.failure ? problem(page.failure) : jobTable(queue.queue, page.jobs),
+        page.failure ? problem(page.failure) : jobTable(queue.queue, page.jobs, query),
         cursorPager(query, page.next),
       ),
       idForm(queue.queue),
@@ -63,6 +63,18 @@ export const jobListPage = {
     ];
   },
 };
+
+/** Reads a queue from the list if the token may not use its jobs, because an operator can still pause it. */
+async function readQueue(name) {
+  const queue = await tryRead(["queues", name]);
+  if (!queue.failure) return queue;
+  if (!queue.failure.needsToken) throw queue.failure;
+
+  const { queues } = await read(["queues"], { prefix: name });
+  const listed = queues.find((other) => other.queue === name);
+  if (!listed) throw queue.failure;
+  return listed;
+}
 
 // An owner of release 0.3.0 counts scheduled and retrying jobs together.
 const countOf = (queue, state) => (queue[state] === null ? `up to ${number(queue.delayed)}` : number(queue[state]));
@@ -89,11 +101,11 @@ function queueTable(rows, empty) {
   });
 }
 
-function jobTable(queue, rows) {
+function jobTable(queue, rows, { after }) {
   return table({
     rows,
     key: (job) => job.id,
-    empty: "No job matches.",
+    empty: after ? "No further job matches." : "No job matches.",
     columns: [
       { title: "Job", cell: (job) => [link(addressOf(["jobs", queue, job.id]), job.id), job.key && toned("muted below", `key ${job.key}`)] },
       { title: "State", kind: "short", cell: (job) => [stateBadge(job), stateOf(job) === "running" && toned("below", "on ", nodeName(job.node))] },

@@ -130,10 +130,8 @@ impl Builder {
 
         let counters = counters.unwrap_or_else(|| stored_counters(&config));
         let seed = simulation.as_ref().map(|simulation| simulation.seed);
-        let incarnation = match &simulation {
-            Some(simulation) => simulation.incarnation,
-            None => next_incarnation(&counters, &credentials),
-        };
+        let simulated = simulation.as_ref().map(|simulation| simulation.incarnation);
+        let incarnation = simulated.unwrap_or_else(|| next_incarnation(&counters, &credentials));
 
         let admin = AdminInterfaces::new(&config, TokioClock.now());
         let infrastructure = macula_infra::stack::Config {

@@ -91,8 +91,9 @@ impl UsageCounter {
         self.state.lock().users.len()
     }
 
-    pub(crate) fn by_user(&self) -> HashMap<String, usize> {
-        self.state.lock().users.clone()
+    /// Returns the count of each user, in any order.
+    pub(crate) fn by_user(&self) -> Vec<(String, usize)> {
+        self.state.lock().users.iter().map(|(id, count)| (id.clone(), *count)).collect()
     }
 
     /// Counts units for the node, before their user is known.

@@ -7,11 +7,10 @@ use std::net::TcpStream;
 
 use macula_workload::job::JobState;
 use macula_workload::path::{ChildId, Path};
-use macula_workload::prelude::*;
 use serde_json::{Value, json};
 use test_needs::needs;
 
-use program::{Chat, ConsoleProgram, HOSTILE, Mail, Order, Puppet};
+use program::{Chat, ConsoleProgram, HOSTILE, Mail, Order};
 use tab::{ConsoleTab, ENTER, ESCAPE, TAB};
 
 use super::{Folders, http, run, text, until};

@@ -27,7 +27,7 @@ pub struct NodeGateways(Arc<Mutex<Vec<Weak<dyn InspectedGateway>>>>);
 pub struct GatewayStatus {
     /// True while the node drains, and the sockets move to other nodes.
     pub draining: bool,
-    /// Open WebSockets.
+    /// Open sockets.
     pub sockets: GatewayLimitUse,
     /// Open calls. One with a large body counts several times.
     pub calls: GatewayLimitUse,
@@ -53,7 +53,7 @@ pub struct GatewayLimitUse {
 pub struct GatewayUserStatus {
     /// Id of the user.
     pub id: String,
-    /// Open WebSockets.
+    /// Open sockets.
     pub sockets: usize,
     /// Open calls.
     pub calls: usize,

@@ -200,7 +200,7 @@ impl Chat {
     }
 
     #[request(private)]
-    async fn alert(&mut self) -> Result<()> {
+    async fn alert(&self) -> Result<()> {
         Err(Error::other("the pager is off"))
     }
 }

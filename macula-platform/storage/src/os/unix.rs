@@ -25,7 +25,30 @@ pub(crate) fn open_folder(path: &Path) -> io::Result<File> {
 }
 
 pub(crate) fn status_at(path: &Path) -> io::Result<FileStatus> {
+    #[cfg(target_os = "linux")]
+    if let Some(status) = status_without_times(path) {
+        return Ok(status);
+    }
+
     path.metadata().map(status)
+}
+
+/// Returns `None` after any error, since old kernels and some sandboxes refuse the call.
+///
+/// Once a program has asked for the times of a file, Linux 6.13 and later give its next write a new time. The sync of that
+/// write then also writes the inode, which can take half as long again.
+#[cfg(target_os = "linux")]
+fn status_without_times(path: &Path) -> Option<FileStatus> {
+    use rustix::fs::{AtFlags, CWD, StatxFlags};
+
+    let fields = StatxFlags::INO | StatxFlags::BLOCKS | StatxFlags::NLINK;
+    let file = rustix::fs::statx(CWD, path, AtFlags::empty(), fields).ok()?;
+    let device = rustix::fs::makedev(file.stx_dev_major, file.stx_dev_minor);
+    Some(FileStatus {
+        identity: (device, file.stx_ino),
+        allocated_len: file.stx_blocks * BLOCK_LEN,
+        is_deleted: file.stx_nlink == 0,
+    })
 }
 
 pub(crate) fn status_of(file: &File) -> io::Result<FileStatus> {

@@ -3,7 +3,7 @@
 //! A program that overwrites the file leaves its identity as it is. Times of changes would also count a mere `touch`. So the
 //! file has to keep its length, and the bytes that this process wrote last.
 
-use std::io::{Error, Result};
+use std::io::{Error, ErrorKind, Result};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -115,7 +115,7 @@ impl GuardedFile {
         let found = buffer.get_mut(..sample.len()).unwrap_or_default();
 
         // Reads and writes report the errors of the disk.
-        let is_changed = backend.len().is_ok_and(|len| len < expected.len)
+        let is_changed = is_shorter(&backend, expected.len)
             || (backend.read(*sample_at, found).is_ok() && found != sample);
         if is_changed {
             let loss = self.guard.loss.get_or_init(|| Displacement::Overwritten(self.path()));
@@ -188,6 +188,13 @@ impl GuardedFile {
         copy.backend.sync_data()?;
         Ok(copy)
     }
+}
+
+/// Returns true if a file has fewer than `len` bytes. Asking for its length would also ask for its times, which makes the next
+/// sync slower on Linux.
+fn is_shorter(file: &FileBackend, len: u64) -> bool {
+    let Some(last) = len.checked_sub(1) else { return false };
+    file.read(last, &mut [0]).is_err_and(|error| error.kind() == ErrorKind::UnexpectedEof)
 }
 
 /// Reads the parts of a file that have data, with their positions.

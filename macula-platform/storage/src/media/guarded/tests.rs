@@ -98,6 +98,19 @@ fn overwritten_file_stops_all_files_of_its_folder() {
 }
 
 #[test]
+fn file_that_has_lost_its_last_byte_takes_no_write() {
+    let files = Files::new("shortened");
+    let (path, _folder, [log, _other]) = opened(&files);
+    log.set_len(4_096).unwrap();
+    log.sync_data().unwrap();
+
+    // The bytes of the last write stay as they are.
+    File::options().write(true).open(path.join("log-5")).unwrap().set_len(4_095).unwrap();
+
+    assert!(log.write(1, b"b").unwrap_err().to_string().contains("or shortened"));
+}
+
+#[test]
 fn own_removal_and_rename_are_not_undone() {
     let files = Files::new("own-changes");
     let (_path, folder, open) = opened(&files);

@@ -245,8 +245,11 @@ fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
     let console = text(&console.stdout);
     let url = console.split_whitespace().find(|word| word.starts_with("http")).unwrap();
     browser.command("url", &json!({ "url": url }));
-    browser.until("document.querySelector('#shards')?.innerText.includes('match\\tb\\t64')");
+    browser.until(r##"document.querySelector('a[href="#/entities"]')"##);
+    browser.run("location.hash = '#/entities'");
+    browser.until(
+        r"[...document.querySelectorAll('#kinds tr')].some((row) => /^match\b.*b: 64 shards/s.test(row.innerText))",
+    );
     browser.until("document.querySelector('#moves').innerText.includes('realm → b')");
-    browser.picture("entities");
     assert_eq!(browser.errors(), Vec::<String>::new());
 }

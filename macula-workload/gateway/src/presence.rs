@@ -30,10 +30,10 @@ use serde_json::value::RawValue;
 
 use self::lease::GatewayLease;
 pub(crate) use self::room::{PresenceConnection, PresenceRooms};
-use self::roster::{
-    NOTICE_LEN_MAX, PresenceRoster, PresenceRosterUsers, RosterUsers, UserArrival, roster_id,
-};
-use self::values::{GatewayValues, PresenceValues, PresenceValuesAll};
+pub(crate) use self::roster::roster_id;
+use self::roster::{NOTICE_LEN_MAX, PresenceRoster, PresenceRosterUsers, RosterUsers, UserArrival};
+pub(crate) use self::values::PresenceValues;
+use self::values::{GatewayValues, PresenceValuesAll};
 use crate::error::{ClientFailure, ClientResult};
 use crate::json::{self, JsonText};
 use crate::route::{AllowedStream, ClientStreamRequest, RouteContext, StreamHandle};

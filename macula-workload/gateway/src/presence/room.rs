@@ -20,7 +20,7 @@ use tokio::sync::{Notify, watch};
 
 use super::lease::{self, LeaseNumber};
 use super::roster::{BATCH_USERS_MAX, PresenceRoster, UserArrival, roster_id};
-use super::values::{GatewayValues, PresenceValues, PresenceValuesAll};
+use super::values::{GatewayValues, PresenceValues, PresenceValuesAll, SentValue};
 use crate::error::{ClientFailure, ClientResult, isolate};
 use crate::json::JsonText;
 use crate::views::replies_of;
@@ -70,15 +70,19 @@ struct LocalUser {
 /// Stream of presence of one socket.
 pub(crate) struct PresenceConnection {
     check: fn(&RawValue) -> ClientResult<JsonText>,
-    value: Mutex<Option<SetValue>>,
+    value: Mutex<Option<Arc<SetValue>>>,
     room: OnceLock<Arc<PresenceRoom>>,
 }
 
-#[derive(Clone)]
 struct SetValue {
     json: JsonText,
     set_at: Instant,
+    /// Serial that the entity of the values has given it.
+    serial: OnceLock<u64>,
 }
+
+/// New values by user. `None` removes a value.
+type ValueChanges = BTreeMap<String, Option<Arc<SetValue>>>;
 
 /// Entry of a connection in its room, until this is dropped.
 pub(super) struct RoomMembership {
@@ -161,13 +165,30 @@ impl PresenceConnection {
 
     /// Replaces the value. After an error, the earlier one stays.
     pub(crate) fn set(&self, sent: Option<&RawValue>) -> ClientResult<()> {
-        let value = sent.map(|sent| isolate(|| (self.check)(sent))).transpose()?;
-        *self.value.lock() = value.map(|json| SetValue { json, set_at: TokioClock.now() });
+        let json = sent.map(|sent| isolate(|| (self.check)(sent))).transpose()?;
+
+        // A page may repeat its value with each key that is pressed. That causes no call.
+        let mut value = self.value.lock();
+        if value.as_ref().map(|value| value.json.get()) == json.as_deref().map(RawValue::get) {
+            return Ok(());
+        }
+        *value = json.map(SetValue::new);
+        drop(value);
 
         if let Some(room) = self.room.get() {
             room.changed.notify_one();
         }
         Ok(())
+    }
+}
+
+impl SetValue {
+    fn new(json: JsonText) -> Arc<Self> {
+        Arc::new(Self { json, set_at: TokioClock.now(), serial: OnceLock::new() })
+    }
+
+    fn to_sent(&self) -> SentValue {
+        SentValue { serial: self.serial.get().copied(), json: self.json.get().to_owned() }
     }
 }
 
@@ -199,8 +220,8 @@ impl Drop for RoomMembership {
 }
 
 impl LocalUser {
-    /// Returns the value that any connection of the user has set last.
-    fn value(&self) -> Option<SetValue> {
+    /// Returns the value that any connection of the user has changed last.
+    fn value(&self) -> Option<Arc<SetValue>> {
         let values = self.connections.iter().filter_map(|it| it.value.lock().clone());
         values.max_by_key(|value| value.set_at)
     }
@@ -217,8 +238,8 @@ struct RoomReporter {
     gateway: Option<u64>,
     /// Users whom the roster may have at this gateway.
     listed: BTreeSet<String>,
-    /// Values of this gateway in their entity. `None` stands for an unknown one, as after a failed call.
-    reported: BTreeMap<String, Option<String>>,
+    /// Serials of this gateway's values in their entity. `None` stands for an unknown value, as after a failed call.
+    reported: BTreeMap<String, Option<u64>>,
     /// Follower of that entity, while it has values of this gateway.
     observed: Option<BoxStream<'static, ClientResult<GatewayValues>>>,
 }
@@ -361,10 +382,13 @@ impl RoomReporter {
 
         let values = self.rooms.node.entity::<PresenceValues>(&self.id);
         self.reported.extend(changes.keys().map(|user| (user.clone(), None)));
-        values.change(gateway, changes.clone()).await?;
-        for (user, json) in changes {
-            match json {
-                Some(json) => self.reported.insert(user, Some(json)),
+        let sent = changes
+            .iter()
+            .map(|(user, value)| (user.clone(), value.as_deref().map(SetValue::to_sent)));
+        let new_serial = values.change(gateway, BTreeMap::from_iter(sent)).await?;
+        for (user, value) in changes {
+            match value.map(|value| *value.serial.get_or_init(|| new_serial)) {
+                Some(serial) => self.reported.insert(user, Some(serial)),
                 None => self.reported.remove(&user),
             };
         }
@@ -375,7 +399,7 @@ impl RoomReporter {
     }
 
     /// Returns the next removals of values, or if there are none the next new values.
-    fn changed_values(&self) -> BTreeMap<String, Option<String>> {
+    fn changed_values(&self) -> ValueChanges {
         let users = self.room.users.lock();
         let gone =
             self.reported.keys().filter(|id| users.get(*id).and_then(LocalUser::value).is_none());
@@ -386,7 +410,7 @@ impl RoomReporter {
         }
 
         let is_reported = |id: &String, value: &SetValue| {
-            self.reported.get(id).and_then(Option::as_deref) == Some(value.json.get())
+            value.serial.get().is_some_and(|serial| self.reported.get(id) == Some(&Some(*serial)))
         };
         let values = users.iter().filter_map(|(id, user)| Some((id, user.value()?)));
         let mut changed: Vec<_> = values.filter(|(id, value)| !is_reported(id, value)).collect();
@@ -400,7 +424,7 @@ impl RoomReporter {
             if len > CHANGES_LEN_MAX {
                 break;
             }
-            changes.insert(id.clone(), Some(value.json.get().to_owned()));
+            changes.insert(id.clone(), Some(value));
         }
         changes
     }
@@ -412,7 +436,7 @@ impl RoomReporter {
         let (Ok(mut values), Some(gateway)) = (values, self.gateway) else { return };
         let own = values.remove(&gateway).unwrap_or_default();
         for (user, reported) in &mut self.reported {
-            reported.take_if(|json| own.get(user).is_none_or(|value| value.json != *json));
+            reported.take_if(|serial| own.get(user).is_none_or(|value| value.serial != *serial));
         }
     }
 

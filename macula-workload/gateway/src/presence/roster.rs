@@ -212,7 +212,7 @@ impl PresentUser {
 /// Returns the id of the roster and of the values of an entity. It has the entity's tenant, whose quota therefore applies.
 ///
 /// The `$` keeps the deletion of a user's prefix, such as `acme/lobby/`, from deleting the rosters of the kind `lobby`.
-pub(super) fn roster_id(entity: &EntityAddress) -> String {
+pub(crate) fn roster_id(entity: &EntityAddress) -> String {
     let mut id = format!("{}/${entity}", entity.tenant());
     if id.len() > ID_LEN_MAX {
         let hash = format!("#{:.32}", blake3::hash(id.as_bytes()).to_hex().as_str());

@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
+use macula_workload::entity::EntityAddress;
 use macula_workload::test::{self, LocalMesh};
 use macula_workload::{Node, User, entity};
 use parking_lot::Mutex;
@@ -21,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::client::apply;
 use super::program::{TestSite, simulate};
 use super::{SECOND, assert_error, assert_has, until};
+use crate::presence::{PresenceValues, roster_id};
 use crate::{Gateway, spawn_presence};
 
 const ROUTE: &str = "presence/hall";
@@ -341,6 +343,40 @@ fn value_is_the_latest_of_its_user_and_is_never_stored() -> test::Result {
         laptop.set(Value::Null);
         laptop.until_it_sees(json!({"ada": null})).await;
         assert_eq!(hall.log().await, ["+ada"]);
+    })
+}
+
+#[test]
+fn latest_value_stays_after_its_host_has_lost_all_values() -> test::Result {
+    run(3, 1, async |mut hall| {
+        let id = roster_id(&EntityAddress::new("hall", HALL).unwrap());
+        let owner = hall.mesh.owner_of::<PresenceValues>(&id).await.unwrap();
+        let phone = hall.visit((owner + 1) % 3, "ada").await;
+        let laptop = hall.visit((owner + 2) % 3, "ada").await;
+        laptop.set("old");
+        phone.until_it_sees(json!({"ada": "old"})).await;
+
+        // The new value waits for the next owner. The old one is sent again only after its gateway has seen the loss.
+        hall.crash(owner).await;
+        phone.set("new");
+        sleep(SETTLING_TIME).await;
+        assert_eq!(phone.seen.lock().list, json!({"ada": "new"}));
+    })
+}
+
+#[test]
+fn closed_tab_gives_way_to_the_latest_value_of_any_gateway() -> test::Result {
+    run(2, 1, async |hall| {
+        let first = hall.visit(0, "ada").await;
+        let second = hall.visit(1, "ada").await;
+        let third = hall.visit(0, "ada").await;
+        for (tab, value) in [(&first, "a"), (&second, "b"), (&third, "c")] {
+            tab.set(value);
+            first.until_it_sees(json!({"ada": value})).await;
+        }
+
+        drop(third);
+        first.until_it_sees(json!({"ada": "b"})).await;
     })
 }
 

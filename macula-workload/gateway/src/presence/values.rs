@@ -1,7 +1,8 @@
 //! Values that the present users of one entity have attached, such as their cursors.
 //!
 //! The kind is volatile, so no value reaches a disk. When the entity moves, it loses all values. Each gateway follows it while it
-//! has values, sees that loss, and sends them again. They keep their serials then, because they arrive in any order.
+//! has values, sees that loss, and sends them again. A value keeps its serial then, because the gateways send in any order,
+//! and an older value of another tab must not replace the latest one.
 
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;

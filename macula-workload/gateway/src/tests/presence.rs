@@ -359,6 +359,8 @@ fn latest_value_stays_after_its_host_has_lost_all_values() -> test::Result {
         // The new value waits for the next owner. The old one is sent again only after its gateway has seen the loss.
         hall.crash(owner).await;
         phone.set("new");
+
+        // A wait for the new value would end before the old one can replace it.
         sleep(SETTLING_TIME).await;
         assert_eq!(phone.seen.lock().list, json!({"ada": "new"}));
     })

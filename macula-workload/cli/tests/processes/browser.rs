@@ -86,6 +86,11 @@ impl Browser {
         answer.json()["value"].clone()
     }
 
+    /// Sends a command of the Chrome DevTools Protocol to the front tab.
+    pub(super) fn devtools(&self, command: &str, parameters: &Value) {
+        self.command("goog/cdp/execute", &json!({ "cmd": command, "params": parameters }));
+    }
+
     pub(super) fn run(&self, script: &str) -> Value {
         self.command("execute/sync", &json!({ "script": script, "args": [] }))
     }

@@ -2,6 +2,7 @@
 
 mod program;
 mod tab;
+mod tokens;
 
 use std::net::TcpStream;
 

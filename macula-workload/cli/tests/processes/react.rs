@@ -153,8 +153,7 @@ impl<'a> WallTab<'a> {
         let handle = json!({ "handle": browser.command("window/new", &json!({}))["handle"] });
         browser.command("window", &handle);
         let script = json!({ "source": RECORDER });
-        let record = json!({ "cmd": "Page.addScriptToEvaluateOnNewDocument", "params": script });
-        browser.command("goog/cdp/execute", &record);
+        browser.devtools("Page.addScriptToEvaluateOnNewDocument", &script);
 
         browser.command("url", &json!({ "url": format!("http://{address}/") }));
         browser

@@ -23,13 +23,11 @@ impl<'a> ArenaTab<'a> {
         let handle = json!({ "handle": browser.command("window/new", &json!({}))["handle"] });
         browser.command("window", &handle);
         let script = json!({ "source": include_str!("sockets.js") });
-        let record = json!({ "cmd": "Page.addScriptToEvaluateOnNewDocument", "params": script });
-        browser.command("goog/cdp/execute", &record);
+        browser.devtools("Page.addScriptToEvaluateOnNewDocument", &script);
         // Animations take much CPU time without a GPU.
         let media =
             json!({ "features": [{ "name": "prefers-reduced-motion", "value": "reduce" }] });
-        let emulate = json!({ "cmd": "Emulation.setEmulatedMedia", "params": media });
-        browser.command("goog/cdp/execute", &emulate);
+        browser.devtools("Emulation.setEmulatedMedia", &media);
         browser.command("url", &json!({ "url": url }));
         browser.until("window.guest?.form.onsubmit");
         browser.run(&format!("guest.value = '{name}'; guest.form.requestSubmit()"));
@@ -245,7 +243,8 @@ fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
     let console = text(&console.stdout);
     let url = console.split_whitespace().find(|word| word.starts_with("http")).unwrap();
     browser.command("url", &json!({ "url": url }));
-    browser.until(r##"document.querySelector('a[href="#/entities"]')"##);
+    // A page is shown only after the console has taken the token from its address.
+    browser.until("document.querySelector('h1')?.innerText === 'Overview'");
     browser.run("location.hash = '#/entities'");
     browser.until(
         r"[...document.querySelectorAll('#kinds tr')].some((row) => /^match\b.*b: 64 shards/s.test(row.innerText))",

@@ -31,10 +31,25 @@ impl ConsoleTab {
     }
 
     pub(super) fn without_token(folders: &Folders, program: &ConsoleProgram, page: &str) -> Self {
-        let browser = Browser::start(&folders.path);
-        browser
-            .command("url", &json!({ "url": format!("http://{}/console{page}", program.admin) }));
-        Self(browser)
+        let tab = Self::blank(folders);
+        tab.visit(program, page);
+        tab
+    }
+
+    pub(super) fn blank(folders: &Folders) -> Self {
+        Self(Browser::start(&folders.path))
+    }
+
+    /// Enters the address of a page, and does not wait for the page.
+    pub(super) fn visit(&self, program: &ConsoleProgram, page: &str) {
+        let url = format!("http://{}/console{page}", program.admin);
+        self.0.command("url", &json!({ "url": url }));
+    }
+
+    /// Lets the requests for these patterns of URLs fail, and no others.
+    pub(super) fn block(&self, patterns: &[&str]) {
+        self.0.devtools("Network.enable", &json!({}));
+        self.0.devtools("Network.setBlockedURLs", &json!({ "urls": patterns }));
     }
 
     pub(super) fn run(&self, script: &str) -> Value {
@@ -73,6 +88,21 @@ impl ConsoleTab {
             format!("{controls}.find((control) => control.textContent === {})", json!(text));
         self.0.until(&control);
         self.navigate(&format!("{control}.click()"));
+    }
+
+    /// Clicks the middle of an element. Unlike a script, the mouse cannot reach an inert element.
+    pub(super) fn click_with_mouse(&self, selector: &str) {
+        let element = element(selector);
+        self.0.until(&format!("document.readyState === 'complete' && {element}"));
+
+        let origin = self.run(&format!("return {element}"));
+        let steps = json!([
+            { "type": "pointerMove", "origin": origin, "x": 0, "y": 0 },
+            { "type": "pointerDown", "button": 0 },
+            { "type": "pointerUp", "button": 0 },
+        ]);
+        let mouse = json!({ "type": "pointer", "id": "mouse", "actions": steps });
+        self.0.command("actions", &json!({ "actions": [mouse] }));
     }
 
     pub(super) fn search(&self, field: &str, text: &str) {
@@ -124,10 +154,7 @@ impl ConsoleTab {
 
     pub(super) fn use_phone(&self) {
         let screen = json!({ "width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": true });
-        self.0.command(
-            "goog/cdp/execute",
-            &json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": screen }),
-        );
+        self.0.devtools("Emulation.setDeviceMetricsOverride", &screen);
     }
 
     /// Runs a script. If that changes the address, waits until the content is that of the new one.

@@ -19,10 +19,10 @@ impl<'a> Tab<'a> {
         let handle = json!({ "handle": browser.command("window/new", &json!({}))["handle"] });
         let tab = Self { browser, handle };
         let recorder = json!({ "source": include_str!("recorder.js") });
-        tab.devtools("Page.addScriptToEvaluateOnNewDocument", &recorder);
+        tab.front().devtools("Page.addScriptToEvaluateOnNewDocument", &recorder);
         // Animations take much CPU time without a GPU.
         let motion = json!({ "name": "prefers-reduced-motion", "value": "reduce" });
-        tab.devtools("Emulation.setEmulatedMedia", &json!({ "features": [motion] }));
+        tab.front().devtools("Emulation.setEmulatedMedia", &json!({ "features": [motion] }));
         tab.resize(900, 600);
         browser.command("url", &json!({ "url": format!("http://{address}/") }));
 
@@ -90,11 +90,7 @@ impl<'a> Tab<'a> {
     pub(super) fn resize(&self, width: u32, height: u32) {
         let size =
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-        self.devtools("Emulation.setDeviceMetricsOverride", &size);
-    }
-
-    fn devtools(&self, command: &str, parameters: &Value) {
-        self.front().command("goog/cdp/execute", &json!({ "cmd": command, "params": parameters }));
+        self.front().devtools("Emulation.setDeviceMetricsOverride", &size);
     }
 
     fn click_at(&self, path: &str) {

@@ -41,6 +41,14 @@ export async function askForToken(reason) {
   return true;
 }
 
+/** Uses a token that has not come through the dialog. If the dialog is open, the token is its answer. */
+export function useToken(token) {
+  if (!$("token-dialog").open) return setToken(token);
+
+  $("token-input").value = token;
+  $("token-dialog").close("confirm");
+}
+
 async function perform(plan) {
   // A second click must not open a second question.
   if (isAsking) return;

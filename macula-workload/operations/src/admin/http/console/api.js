@@ -102,12 +102,16 @@ const headersOf = (token) => (token ? { Authorization: `Bearer ${token}` } : {})
 async function send(url, options = {}) {
   if (denials.has(url)) throw denials.get(url);
 
-  const response = await fetch(url, { ...options, headers: headersOf(sessionStorage.getItem(TOKEN_KEY)) });
+  const token = sessionStorage.getItem(TOKEN_KEY);
+  const response = await fetch(url, { ...options, headers: headersOf(token) });
   if (response.ok) return response;
 
   // The errors of a proxy are no JSON.
   const refusal = new Refused(response.status, await response.json().catch(() => ({})));
-  if (refusal.needsToken && !options.method) {
+
+  // The operator may have entered another token meanwhile, to which this denial does not apply.
+  const isCurrentToken = token === sessionStorage.getItem(TOKEN_KEY);
+  if (refusal.needsToken && !options.method && isCurrentToken) {
     denials.set(url, refusal);
     setTimeout(() => denials.delete(url), DENIAL_TTL_MS);
   }

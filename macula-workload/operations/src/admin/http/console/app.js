@@ -3,9 +3,9 @@
 // A page has a function `load` of its address, which reads from the node, and a function `render` of that result and the
 // address. The frame repeats both.
 
-import { askForToken, withdrawQuestion } from "./actions.js";
+import { askForToken, useToken, withdrawQuestion } from "./actions.js";
 import { currentAddress } from "./address.js";
-import { isUnanswered, setToken } from "./api.js";
+import { isUnanswered } from "./api.js";
 import { $, escaped, patch } from "./dom.js";
 import { followEvents, nameOf, refreshStatus, status } from "./node.js";
 import { actorsPage } from "./pages/actors.js";
@@ -173,7 +173,7 @@ function whenVisible(task) {
 /** Takes the token from the address that `macula console` prints, and removes it from the history. */
 function takeToken() {
   if (!location.hash.startsWith("#token=")) return;
-  setToken(new URLSearchParams(location.hash.slice(1)).get("token"));
+  useToken(new URLSearchParams(location.hash.slice(1)).get("token"));
   history.replaceState(null, "", `${location.pathname}#/`);
 }
 
@@ -192,7 +192,11 @@ async function start() {
     if (await askForToken("The scopes of a token decide what you can see and do.")) refreshPage();
   };
 
+  // The operator may also paste an address with a token later, for example while the console asks for one.
   takeToken();
+  addEventListener("hashchange", takeToken);
+  $("header").inert = false;
+
   let refusal = await refreshHeader();
   while (refusal?.needsToken && (await askForToken(`The console needs a token: ${refusal.message}`))) {
     refusal = await refreshHeader();
@@ -206,7 +210,6 @@ async function start() {
   addEventListener("refresh", () => refreshPage());
   addEventListener("hashchange", () => {
     withdrawQuestion();
-    takeToken();
     refreshPage();
   });
   refreshPage();

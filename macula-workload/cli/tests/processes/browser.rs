@@ -91,6 +91,12 @@ impl Browser {
         self.command("goog/cdp/execute", &json!({ "cmd": command, "params": parameters }));
     }
 
+    /// Lets the requests for these patterns of URLs fail, and no others.
+    pub(super) fn block(&self, patterns: &[&str]) {
+        self.devtools("Network.enable", &json!({}));
+        self.devtools("Network.setBlockedURLs", &json!({ "urls": patterns }));
+    }
+
     pub(super) fn run(&self, script: &str) -> Value {
         self.command("execute/sync", &json!({ "script": script, "args": [] }))
     }

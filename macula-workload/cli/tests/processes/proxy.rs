@@ -91,12 +91,17 @@ fn console_shows_events_and_acts_below_a_prefix() {
     let folders = Folders::new("proxy-console");
     let (_node, _nginx, Endpoint { address, token }) = start(&folders);
     let browser = Browser::start(&folders.path);
+
+    // The node has no event yet. Its first ones come before the console's stream opens, as over a slow link.
+    browser.block(&["*/api/v1/events?*"]);
     browser.command("url", &json!({ "url": format!("http://{address}/removed/#token={token}") }));
-    browser.until("document.querySelector('#ready')?.textContent === 'ready'");
+    browser.until("document.querySelector('h1')?.innerText === 'Overview'");
     browser.run(
-        "import('./console/api.js').then((api) => api.change('POST', ['tree', 'restart', 'platform/replicator/registers'], {}));
-         location.hash = '#/events'",
+        "return import('./console/api.js').then((api) => api.change('POST', ['tree', 'restart', 'platform/replicator/registers'], {}))",
     );
+    browser.block(&[]);
+
+    browser.run("location.hash = '#/events'");
     browser.until("document.querySelector('#events')?.innerText.includes('restart actor')");
     assert_eq!(browser.errors(), Vec::<String>::new());
 }

@@ -78,8 +78,10 @@ export async function follow(last, onEvent) {
       const response = await send(urlOf(["events"], { after: last }));
       for await (const event of eventsOf(response)) {
         // The first item of a stream has only its position.
-        last = event.sequence ?? last ?? event.after;
-        if (event.sequence !== undefined) onEvent(event);
+        if (event.sequence === undefined) continue;
+
+        last = event.sequence;
+        onEvent(event);
       }
     } catch {
       // The node is away, or refuses the token. The header of the page says so.

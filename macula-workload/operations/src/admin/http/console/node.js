@@ -40,7 +40,9 @@ export const nodeName = (id) => id && element("span", { title: id }, nameOf(id))
 export async function followEvents() {
   const recent = await read(["recent-events"]);
   recent.events.forEach(remember);
-  follow(events[0]?.sequence, remember);
+
+  // Zero asks for all events. Without a number, the stream would leave out those that come before it opens.
+  follow(events[0]?.sequence ?? 0, remember);
 }
 
 function remember(event) {

@@ -264,6 +264,42 @@ fn console_filters_and_changes_jobs_and_shows_their_history() {
 
 #[needs(chromedriver)]
 #[test]
+fn console_asks_with_current_counts_on_an_outdated_page() {
+    let folders = Folders::new("console-counts");
+    let program = ConsoleProgram::start(&folders);
+    let chat = program.node.entity::<Chat>("acme/1");
+    let say = |member: &str| program.wait(chat.say(member.into(), "hello".into())).unwrap();
+    say("ada");
+    // The worker creates its queue after its start.
+    until("the queue is paused", || {
+        program.wait(program.node.jobs().queue("mail").pause()).is_ok()
+    });
+    program.spawn_crowd(3);
+
+    let tab = ConsoleTab::start(&folders, &program, "#/");
+    tab.stop_refreshing();
+    let asks = |button, effect| {
+        tab.click(".heading", button);
+        tab.shows("#action-dialog", effect);
+    };
+
+    tab.open("#/entities/chat/acme/1");
+    say("ben");
+    asks("Delete", "4 entries in collections");
+
+    tab.open("#/jobs/mail");
+    program.wait(program.node.enqueue(&Mail("ada".to_owned()))).unwrap();
+    asks("Resume", "Ready now: 1");
+
+    tab.open("#/actors/workload/crowd");
+    let crowd = program.node.supervisor(Path::parse("workload/crowd").unwrap()).unwrap();
+    program.wait(crowd.terminate_child(ChildId::new("n0").unwrap())).unwrap();
+    asks("Restart", "the 2 actors below it");
+    program.stop();
+}
+
+#[needs(chromedriver)]
+#[test]
 fn console_shows_users_of_the_gateway_and_fits_a_phone() {
     let folders = Folders::new("console-gateway");
     let program = ConsoleProgram::start(&folders);

@@ -46,10 +46,13 @@ impl ConsoleTab {
         self.0.command("url", &json!({ "url": url }));
     }
 
-    /// Lets the requests for these patterns of URLs fail, and no others.
     pub(super) fn block(&self, patterns: &[&str]) {
-        self.0.devtools("Network.enable", &json!({}));
-        self.0.devtools("Network.setBlockedURLs", &json!({ "urls": patterns }));
+        self.0.block(patterns);
+    }
+
+    /// Ends the timed refreshes, as in a hidden tab. A new address and an action still refresh the page.
+    pub(super) fn stop_refreshing(&self) {
+        self.run("Object.defineProperty(document, 'hidden', { value: true })");
     }
 
     pub(super) fn run(&self, script: &str) -> Value {

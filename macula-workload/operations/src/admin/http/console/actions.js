@@ -16,6 +16,8 @@ let isAsking = false;
  * `plan` returns the action, or a promise of it: its `question`, its `effect`, the text to `confirm` it, whether it
  * `isFinal`, and a function `run`, which returns a sentence about the outcome. A plan that is only a sentence says why
  * there is nothing to do.
+ *
+ * A plan reads the counts that its effect names, because the page may be many seconds old.
  */
 export const actionButton = (text, plan, kind) => button(text, () => perform(plan), kind);
 

@@ -125,14 +125,20 @@ function actions(actor) {
   ];
 }
 
-function stopEffect({ descendants }) {
+async function readActor(path) {
+  const { actor } = await read(["actors"], { path, max: 1 });
+  return actor;
+}
+
+async function stopEffect({ path }) {
+  const { descendants } = await readActor(path);
   const subject = descendants > 0 ? `This supervisor and the ${counted(descendants, "actor")} below it stop` : "The actor stops";
   return `${subject} in order. The state in memory is lost.`;
 }
 
-const restartPlan = (actor) => ({
+const restartPlan = async (actor) => ({
   question: `Restart ${actor.path}?`,
-  effect: `${stopEffect(actor)} The actor then starts again.`,
+  effect: `${await stopEffect(actor)} The actor then starts again.`,
   confirm: "Restart",
   async run() {
     const { incarnation } = await change("POST", ["tree", "restart", actor.path], {});
@@ -142,7 +148,7 @@ const restartPlan = (actor) => ({
 
 async function stopPlan(actor) {
   const above = actor.path.split("/").slice(0, -1).join("/");
-  const { actor: supervisor } = await read(["actors"], { path: above, max: 1 });
+  const supervisor = await readActor(above);
   const isRemoved = supervisor.dynamic || actor.restart === "temporary";
   const future = isRemoved
     ? "The actor leaves the tree, so you cannot restart it here: only the program can start it again."
@@ -150,7 +156,7 @@ async function stopPlan(actor) {
 
   return {
     question: `Stop ${actor.path}?`,
-    effect: `${stopEffect(actor)} ${future}`,
+    effect: `${await stopEffect(actor)} ${future}`,
     confirm: "Stop",
     isFinal: true,
     async run() {

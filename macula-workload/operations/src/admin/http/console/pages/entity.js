@@ -2,7 +2,7 @@
 
 import { actionButton } from "../actions.js";
 import { addressOf, addressWith, entityAddress } from "../address.js";
-import { change, tryRead } from "../api.js";
+import { change, read, tryRead } from "../api.js";
 import { element } from "../dom.js";
 import { bytes, counted, time } from "../format.js";
 import { nodeName } from "../node.js";
@@ -35,7 +35,7 @@ export const entityPage = {
     const retry = work.some((item) => item.failure) && actionButton("Retry now", () => retryPlan(address));
 
     return [
-      heading(address.id, { above, actions: actionButton("Delete", () => deletePlan(address, entity), "danger") }),
+      heading(address.id, { above, actions: actionButton("Delete", () => deletePlan(address), "danger") }),
       card({ id: "state", title: "State" },
         facts({
           Size: bytes(entity.state_bytes),
@@ -168,7 +168,8 @@ const dropPlan = (address, { id, request }) => ({
   },
 });
 
-function deletePlan({ kind, id, name }, { collections }) {
+async function deletePlan({ kind, id, name }) {
+  const { collections } = await read(["entities", kind, id]);
   const entries = collections.reduce((sum, collection) => sum + Number(collection.entries), 0);
   const content = entries > 0 ? `its state with ${counted(entries, "entry", "entries")} in collections` : "its state";
   return {

@@ -15,6 +15,8 @@ const PAGE_JOBS = 25;
 
 const STATES = ["running", "ready", "retrying", "scheduled", "blocked", "dead"];
 
+const PAUSE_EFFECT = "No further job starts, on any node, until you resume the queue. Running jobs finish, and new jobs are still stored.";
+
 const capitalized = (word) => word[0].toUpperCase() + word.slice(1);
 
 export const queuesPage = {
@@ -146,15 +148,16 @@ function scheduleCard(queues) {
   }));
 }
 
-function pauseButton({ queue, paused, ready }) {
-  const verb = paused ? "Resume" : "Pause";
-  const effect = paused
-    ? `Workers take jobs again. Ready now: ${number(ready)}.`
-    : "No further job starts, on any node, until you resume the queue. Running jobs finish, and new jobs are still stored.";
+async function resumeEffect(queue) {
+  const { ready } = await readQueue(queue);
+  return `Workers take jobs again. Ready now: ${number(ready)}.`;
+}
 
-  return actionButton(verb, () => ({
+function pauseButton({ queue, paused }) {
+  const verb = paused ? "Resume" : "Pause";
+  return actionButton(verb, async () => ({
     question: `${verb} the queue ${queue}?`,
-    effect,
+    effect: paused ? await resumeEffect(queue) : PAUSE_EFFECT,
     confirm: verb,
     async run() {
       await change("PUT", ["queues", queue], { paused: !paused });

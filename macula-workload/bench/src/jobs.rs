@@ -51,7 +51,7 @@ pub(super) fn run(amounts: Amounts, folder: &Path) -> Result<Suite> {
             return Ok(results);
         }
 
-        let mut results = vec![latency(cluster, amounts.scale).await?];
+        let mut results = Vec::from(latency(cluster, amounts.scale).await?);
         results.extend(rates(cluster, amounts.scale).await?);
         results.push(commits::slow_keyed_rate(cluster, amounts.scale).await?);
         results.push(commits::of_single_job(cluster, amounts.scale).await?);
@@ -122,27 +122,44 @@ async fn add_backlog(cluster: &KvTestbed, count: usize) -> Result<()> {
     enqueue(cluster.client(), JobProducer::Plain, count).await
 }
 
-async fn latency(cluster: &KvTestbed, scale: usize) -> Result<Measure> {
+async fn latency(cluster: &KvTestbed, scale: usize) -> Result<[Measure; 2]> {
     let node = cluster.client();
     let count = (300 / scale).max(8);
     let mut single_puts = Vec::new();
     for _ in 0..count {
-        single_puts.push(puts(node, 1, 1, PAYLOAD_LEN).await?.longest.as_secs_f64() * 1e6);
+        single_puts.push(put_time_us(node).await?);
     }
 
-    // Each job ends before the next is enqueued, so each finds an idle queue.
+    // Each job ends before the next is enqueued, so each finds an idle queue. Nodes are slower after a pause, so a put with
+    // the same pause follows each job.
     let done_before = queue(cluster).status().await?.done;
+    let mut idle_puts = Vec::new();
     for number in 0..count {
+        let pause = async || {
+            tokio::time::sleep(INTERVAL).await;
+            wait_done(cluster, done_before + number as u64 + 1).await
+        };
         node.enqueue(&BenchJob::new(number, Some(TokioClock.since_epoch()))).await?;
-        tokio::time::sleep(INTERVAL).await;
-        wait_done(cluster, done_before + number as u64 + 1).await?;
+        pause().await?;
+        idle_puts.push(put_time_us(node).await?);
+        pause().await?;
     }
 
     let mut waits = verify(cluster, count).await?;
-    Ok(Measure::new("enqueue_to_start", "us", quantile(&mut waits, 0.5))
-        .p99(quantile(&mut waits, 0.99))
-        .against("one put", quantile(&mut single_puts, 0.5))
-        .note("one job at a time; all jobs and puts have a payload of 100 bytes"))
+    let wait = quantile(&mut waits, 0.5);
+    Ok([
+        Measure::new("enqueue_to_start", "us", wait)
+            .p99(quantile(&mut waits, 0.99))
+            .against("one put", quantile(&mut single_puts, 0.5))
+            .note("one job at a time; all jobs and puts have a payload of 100 bytes"),
+        Measure::new("start_to_idle_put", "us", wait)
+            .against("one put after a pause", quantile(&mut idle_puts, 0.5))
+            .note("the same jobs; each job and each put follows a pause of 10 ms"),
+    ])
+}
+
+async fn put_time_us(node: &Node) -> Result<f64> {
+    Ok(puts(node, 1, 1, PAYLOAD_LEN).await?.longest.as_secs_f64() * 1e6)
 }
 
 /// Jobs or puts per second, with a sample for each round.

@@ -234,6 +234,7 @@ fn bench_jobs_reports_all_figures() {
     let arguments = ["bench", "jobs", "--json", "--scale", "1000", "--dir", &folders.at("")];
     let figures = [
         "enqueue_to_start",
+        "start_to_idle_put",
         "enqueue_and_run",
         "backlog",
         "with_keys",

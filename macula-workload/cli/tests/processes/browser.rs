@@ -86,7 +86,7 @@ impl Browser {
         answer.json()["value"].clone()
     }
 
-    /// Sends a command of the Chrome DevTools Protocol to the front tab.
+    /// Sends a command of the protocol of the developer tools to the front tab.
     pub(super) fn devtools(&self, command: &str, parameters: &Value) {
         self.command("goog/cdp/execute", &json!({ "cmd": command, "params": parameters }));
     }

@@ -300,6 +300,27 @@ fn console_asks_with_current_counts_on_an_outdated_page() {
 
 #[needs(chromedriver)]
 #[test]
+fn console_opens_no_question_of_a_page_that_the_operator_has_left() {
+    let folders = Folders::new("console-left");
+    let program = ConsoleProgram::start(&folders);
+    let tab = ConsoleTab::start(&folders, &program, "#/actors/workload/fragile");
+
+    // The page changes while the plan of the action reads. The handler of the click returns at the end of the action.
+    tab.run(
+        "const restart = document.querySelector('button[data-key=Restart]');
+         restart.onclick().then(() => (window.hasEnded = true));
+         location.hash = '#/events'",
+    );
+    let is_asking = "document.querySelector('#action-dialog').open";
+    until("the plan has ended", || {
+        tab.run(&format!("return window.hasEnded || {is_asking}")) == true
+    });
+    assert_eq!(tab.run(&format!("return {is_asking}")), false);
+    program.stop();
+}
+
+#[needs(chromedriver)]
+#[test]
 fn console_shows_users_of_the_gateway_and_fits_a_phone() {
     let folders = Folders::new("console-gateway");
     let program = ConsoleProgram::start(&folders);

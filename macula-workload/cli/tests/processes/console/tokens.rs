@@ -47,7 +47,7 @@ fn console_takes_token_from_a_new_address_while_it_asks_for_one() {
 
 #[needs(chromedriver)]
 #[test]
-fn console_does_not_apply_late_denial_of_a_replaced_token_to_the_new_one() {
+fn console_repeats_read_with_new_token_after_late_denial_of_the_replaced_one() {
     let folders = Folders::new("console-late-denial");
     let program = ConsoleProgram::start(&folders);
     let tab = ConsoleTab::start(&folders, &program, "#/");
@@ -62,6 +62,6 @@ fn console_does_not_apply_late_denial_of_a_replaced_token_to_the_new_one() {
          return reads.map((read) => read.failure?.status ?? 200)"
     );
     let statuses = tab.run(&format!("return (async () => {{ {script} }})()"));
-    assert_eq!(statuses, json!([403, 200]));
+    assert_eq!(statuses, json!([200, 200]));
     program.stop();
 }

@@ -71,8 +71,12 @@ async function perform(plan) {
 
 /** Returns the action of a plan, if the operator confirms it. */
 async function confirmed(plan) {
+  const page = location.hash;
   try {
     const action = await withToken(plan);
+    // The operator may have left the page while the plan was reading.
+    if (location.hash !== page) return undefined;
+
     if (typeof action === "string") report("muted", action);
     else if (await confirm(action)) return action;
   } catch (error) {

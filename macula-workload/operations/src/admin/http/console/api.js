@@ -110,10 +110,12 @@ async function send(url, options = {}) {
 
   // The errors of a proxy are no JSON.
   const refusal = new Refused(response.status, await response.json().catch(() => ({})));
+  if (!refusal.needsToken) throw refusal;
 
-  // The operator may have entered another token meanwhile, to which this denial does not apply.
-  const isCurrentToken = token === sessionStorage.getItem(TOKEN_KEY);
-  if (refusal.needsToken && !options.method && isCurrentToken) {
+  // The operator may have entered another token meanwhile. A denied request has changed nothing, so it can be repeated.
+  if (token !== sessionStorage.getItem(TOKEN_KEY)) return send(url, options);
+
+  if (!options.method) {
     denials.set(url, refusal);
     setTimeout(() => denials.delete(url), DENIAL_TTL_MS);
   }

@@ -148,7 +148,7 @@ const restartPlan = async (actor) => ({
 
 async function stopPlan(actor) {
   const above = actor.path.split("/").slice(0, -1).join("/");
-  const supervisor = await readActor(above);
+  const [supervisor, effect] = await Promise.all([readActor(above), stopEffect(actor)]);
   const isRemoved = supervisor.dynamic || actor.restart === "temporary";
   const future = isRemoved
     ? "The actor leaves the tree, so you cannot restart it here: only the program can start it again."
@@ -156,7 +156,7 @@ async function stopPlan(actor) {
 
   return {
     question: `Stop ${actor.path}?`,
-    effect: `${await stopEffect(actor)} ${future}`,
+    effect: `${effect} ${future}`,
     confirm: "Stop",
     isFinal: true,
     async run() {

@@ -14,7 +14,7 @@ use test_needs::needs;
 use program::{Chat, ConsoleProgram, HOSTILE, Mail, Order};
 use tab::{ConsoleTab, ENTER, ESCAPE, TAB};
 
-use super::{Folders, http, run, text, until};
+use super::{Folders, Polling, http, run, text, until};
 
 #[needs(chromedriver)]
 #[test]
@@ -34,7 +34,7 @@ fn console_asks_for_tokens_names_failures_and_outlives_its_node() {
     let count = |path| {
         tab.run(&format!("return performance.getEntriesByType('resource').filter((entry) => entry.name.includes('{path}')).length"))
     };
-    until("the page has refreshed", || count("/gateways").as_u64() > Some(1));
+    until("the page has refreshed", || count("/gateways?").as_u64() > Some(1));
     assert_eq!(count("/gateway-clients"), 1);
 
     tab.open("#/actors/workload/fragile");
@@ -113,7 +113,7 @@ fn console_sorts_actors_and_stops_one_by_keyboard() {
     tab.shows("#outcome", "workload/fragile has stopped");
     tab.lacks("#actors", "fragile");
     assert_eq!(program.audit(), ["stop_actor path=workload/fragile"]);
-    assert_eq!(tab.errors(), Vec::<String>::new());
+    assert_eq!(tab.errors_after_removal("workload%2Ffragile"), Vec::<String>::new());
     program.kill();
 }
 
@@ -153,9 +153,12 @@ fn console_finds_repairs_and_deletes_entities() {
         chat(HOSTILE).escalate().await.unwrap();
     });
 
-    // The command takes a value as the console and `--rows` show it.
-    let found = run(&folders, "a", &["entity", "find", "chat", "status", "acme,open"]);
-    assert!(text(&found.stdout).starts_with("30 entities"), "{found:?}");
+    // The command takes a value as the console and `--rows` show it. Its list is partial until the labels are checked.
+    Polling::DEFAULT.until("the command finds the open chats", || {
+        let found = run(&folders, "a", &["entity", "find", "chat", "status", "acme,open"]);
+        let is_whole = text(&found.stdout).starts_with("30 entities");
+        if is_whole { Ok(()) } else { Err(format!("{found:?}")) }
+    });
 
     let tab = ConsoleTab::start(&folders, &program, "#/entities");
     tab.click("#kinds", "chat");
@@ -205,7 +208,7 @@ fn console_finds_repairs_and_deletes_entities() {
     let actions = program.audit();
     let names = Vec::from_iter(actions.iter().map(|action| action.split(' ').next().unwrap()));
     assert_eq!(names, ["entity_retry", "entity_forget", "entity_drop", "entity_erase"]);
-    assert_eq!(tab.errors(), Vec::<String>::new());
+    assert_eq!(tab.errors_after_removal("/chat/%3Cimg"), Vec::<String>::new());
     program.stop();
 }
 
@@ -258,7 +261,7 @@ fn console_filters_and_changes_jobs_and_shows_their_history() {
     tab.shows("#history", "Became a dead letter");
 
     assert_eq!(program.audit().len(), 5, "{:?}", program.audit());
-    assert_eq!(tab.errors(), Vec::<String>::new());
+    assert_eq!(tab.errors_after_removal("/jobs/mail?id="), Vec::<String>::new());
     program.stop();
 }
 
@@ -324,6 +327,9 @@ fn console_opens_no_question_of_a_page_that_the_operator_has_left() {
 fn console_shows_users_of_the_gateway_and_fits_a_phone() {
     let folders = Folders::new("console-gateway");
     let program = ConsoleProgram::start(&folders);
+    // The browser starts first, because the gateway soon closes sockets that answer no pings.
+    let tab = ConsoleTab::start(&folders, &program, "#/gateway");
+
     let ada = [follow(&program, "ada"), follow(&program, "ada")];
     let _hostile = follow(&program, HOSTILE);
     for (request, status) in [("Escalate", 200), ("Unlisted", 403)] {
@@ -334,7 +340,6 @@ fn console_shows_users_of_the_gateway_and_fits_a_phone() {
     }
     let job = program.wait(program.node.enqueue(&Mail("long".repeat(200)))).unwrap().id;
 
-    let tab = ConsoleTab::start(&folders, &program, "#/gateway");
     tab.shows("#usage-0", "Users\n2\nSockets\n3 of");
     tab.shows("#users tbody tr", "ada\t2\t2\t0");
     tab.shows("#views", "lobby\tviews/chat/Length\t3");

@@ -190,7 +190,8 @@ impl Chat<'_> {
 
     fn stop_reaches_model(&mut self, model: &mut Model) {
         self.hold_answer("Explain my invoice", model);
-        self.ada.click("Stop");
+        // The last tokens may still move the button, so the mouse could miss it.
+        self.ada.press("article[aria-busy] button");
         self.assert_adds(&["Explain my invoice", "The answer was stopped."]);
         until("the job has ended", || self.jobs("running").is_empty());
 

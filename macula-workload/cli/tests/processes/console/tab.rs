@@ -63,6 +63,15 @@ impl ConsoleTab {
         self.0.errors()
     }
 
+    /// As [`errors`](Self::errors). A refresh may meet the removal of its subject, and the browser logs that failed read.
+    ///
+    /// The endpoint has the status 503 for each valid request that fails, also for one with the code `not_found`.
+    pub(super) fn errors_after_removal(&self, url_part: &str) -> Vec<String> {
+        let mut errors = self.errors();
+        errors.retain(|error| !(error.contains(url_part) && error.contains("status of 503")));
+        errors
+    }
+
     pub(super) fn open(&self, page: &str) {
         self.navigate(&format!("location.hash = {}", json!(page)));
     }
@@ -138,6 +147,7 @@ impl ConsoleTab {
         let keyboard =
             json!({ "type": "key", "id": "keyboard", "actions": Vec::from_iter(strokes) });
         self.0.command("actions", &json!({ "actions": [keyboard] }));
+        self.await_frame();
     }
 
     pub(super) fn press_when_focused(&self, control: &str, keys: &[char]) {
@@ -169,6 +179,12 @@ impl ConsoleTab {
              addEventListener('hashchange', () => (window.isChanging = false), {{ once: true }})"
         ));
         self.0.until("!window.isChanging && document.querySelector('main').ariaBusy === 'false'");
+        self.await_frame();
+    }
+
+    /// Waits for the next frame. Only then does the page learn that a dialog has closed, and take a further action.
+    fn await_frame(&self) {
+        self.run("return new Promise(requestAnimationFrame)");
     }
 }
 

@@ -98,6 +98,8 @@ fn console_sorts_actors_and_stops_one_by_keyboard() {
     tab.search("contains", "n11");
     tab.shows("#actors", "11 actors");
 
+    tab.stop_refreshing();
+
     // The focus starts at the content of a new page, and on the harmless button of a question.
     tab.open("#/actors/workload/fragile");
     tab.tab_to("Stop");
@@ -111,9 +113,10 @@ fn console_sorts_actors_and_stops_one_by_keyboard() {
 
     tab.press_when_focused("Go back", &[TAB, ENTER]);
     tab.shows("#outcome", "workload/fragile has stopped");
+    tab.resume_refreshing();
     tab.lacks("#actors", "fragile");
     assert_eq!(program.audit(), ["stop_actor path=workload/fragile"]);
-    assert_eq!(tab.errors_after_removal("workload%2Ffragile"), Vec::<String>::new());
+    assert_eq!(tab.errors(), Vec::<String>::new());
     program.kill();
 }
 
@@ -200,6 +203,7 @@ fn console_finds_repairs_and_deletes_entities() {
     tab.act("#waiting", "Remove", "will never handle the message", "The message was removed");
     tab.shows("#waiting", "No work waits");
 
+    tab.stop_refreshing();
     tab.act(".heading", "Delete", "60 entries in collections", "was deleted");
     tab.shows("h1", "chat");
     assert_eq!(program.wait(chat(HOSTILE).length()).unwrap(), 0);
@@ -208,7 +212,7 @@ fn console_finds_repairs_and_deletes_entities() {
     let actions = program.audit();
     let names = Vec::from_iter(actions.iter().map(|action| action.split(' ').next().unwrap()));
     assert_eq!(names, ["entity_retry", "entity_forget", "entity_drop", "entity_erase"]);
-    assert_eq!(tab.errors_after_removal("/chat/%3Cimg"), Vec::<String>::new());
+    assert_eq!(tab.errors(), Vec::<String>::new());
     program.stop();
 }
 
@@ -236,7 +240,10 @@ fn console_filters_and_changes_jobs_and_shows_their_history() {
     tab.shows("#history", "An attempt failed\ta\tattempt 2: no mailbox <img");
     let shown = text(&run(&folders, "a", &["job", "show", "mail", &hostile]).stdout);
     assert!(shown.contains("attempt 1: no mailbox"), "{shown}");
+
+    tab.stop_refreshing();
     tab.act(".heading", "Delete", "can never be retried", "was deleted");
+    tab.resume_refreshing();
     assert_ne!(state_of(&hostile), Some(JobState::Dead));
 
     tab.open("#/jobs/mail?state=running");
@@ -261,7 +268,7 @@ fn console_filters_and_changes_jobs_and_shows_their_history() {
     tab.shows("#history", "Became a dead letter");
 
     assert_eq!(program.audit().len(), 5, "{:?}", program.audit());
-    assert_eq!(tab.errors_after_removal("/jobs/mail?id="), Vec::<String>::new());
+    assert_eq!(tab.errors(), Vec::<String>::new());
     program.stop();
 }
 

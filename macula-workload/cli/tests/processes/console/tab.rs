@@ -51,8 +51,14 @@ impl ConsoleTab {
     }
 
     /// Ends the timed refreshes, as in a hidden tab. A new address and an action still refresh the page.
+    ///
+    /// A test does this before it removes the subject of a page, because the browser logs a refresh that meets the removal.
     pub(super) fn stop_refreshing(&self) {
-        self.run("Object.defineProperty(document, 'hidden', { value: true })");
+        self.run("Object.defineProperty(document, 'hidden', { value: true, configurable: true })");
+    }
+
+    pub(super) fn resume_refreshing(&self) {
+        self.run("delete document.hidden; document.dispatchEvent(new Event('visibilitychange'))");
     }
 
     pub(super) fn run(&self, script: &str) -> Value {
@@ -61,15 +67,6 @@ impl ConsoleTab {
 
     pub(super) fn errors(&self) -> Vec<String> {
         self.0.errors()
-    }
-
-    /// As [`errors`](Self::errors). A refresh may meet the removal of its subject, and the browser logs that failed read.
-    ///
-    /// The endpoint has the status 503 for each valid request that fails, also for one with the code `not_found`.
-    pub(super) fn errors_after_removal(&self, url_part: &str) -> Vec<String> {
-        let mut errors = self.errors();
-        errors.retain(|error| !(error.contains(url_part) && error.contains("status of 503")));
-        errors
     }
 
     pub(super) fn open(&self, page: &str) {

@@ -37,20 +37,17 @@ fn path_of<T>() -> &'static str {
     std::any::type_name::<T>().split('<').next().unwrap_or_default().trim_start_matches('&')
 }
 
+/// Returns true if the order of a collection has no meaning. To serde a hash set is a list, so only its type tells them apart.
+///
+/// A type of the program keeps its order, whatever its name is.
+fn is_unordered<I>() -> bool {
+    let path = path_of::<I>();
+    path == path_of::<HashMap<(), ()>>()
+        || path == path_of::<HashSet<()>>()
+        || ["hashbrown::map::HashMap", "hashbrown::set::HashSet"].contains(&path)
+}
+
 impl SortingSerializer {
-    /// Returns true if the order of a collection has no meaning. To serde a hash set is a list, so only its type tells them apart.
-    fn is_unordered<I>(self) -> bool {
-        let path = path_of::<I>();
-        if self.sorts_all_maps {
-            return path.ends_with("::HashMap") || path.ends_with("::HashSet");
-        }
-
-        // These bytes are stored, so a type of the program keeps its order, whatever its name is.
-        path == path_of::<HashMap<(), ()>>()
-            || path == path_of::<HashSet<()>>()
-            || ["hashbrown::map::HashMap", "hashbrown::set::HashSet"].contains(&path)
-    }
-
     fn collection(self, is_map: bool) -> EncodedCollection {
         EncodedCollection {
             serializer: self,
@@ -186,7 +183,7 @@ impl Serializer for SortingSerializer {
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Encoded {
         let mut all =
-            EncodedCollection { is_sorted: self.is_unordered::<I>(), ..self.collection(false) };
+            EncodedCollection { is_sorted: is_unordered::<I>(), ..self.collection(false) };
         for element in elements {
             all.push(&element)?;
         }
@@ -197,7 +194,7 @@ impl Serializer for SortingSerializer {
         self,
         entries: I,
     ) -> Encoded {
-        let is_sorted = self.sorts_all_maps || self.is_unordered::<I>();
+        let is_sorted = self.sorts_all_maps || is_unordered::<I>();
         let mut all = EncodedCollection { is_sorted, ..self.collection(true) };
         for (key, value) in entries {
             all.push(&key)?;

@@ -4,11 +4,16 @@
 //! change keeps the fields of other releases, and two values are compared as their type reads them.
 
 mod merge;
+mod options;
+
+use std::cell::RefCell;
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub use self::merge::{entries as map_entries, list as list_elements};
+pub use self::options::check_options;
 use super::body::{decode, encode};
 use super::canonical::SortingSerializer;
 use super::error::SerializeError;
@@ -18,6 +23,11 @@ const NAME_CHARS_MAX: usize = 64;
 
 /// Writer of the bytes that are stored.
 const STORED: SortingSerializer = SortingSerializer { sorts_all_maps: false, prefers_text: false };
+
+thread_local! {
+    /// Within [`matching_by_position`], the fields whose elements were matched so. `Serialize` has no other way to pass them on.
+    static MATCHED_FIELDS: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
+}
 
 /// Encodes a value, and checks that its type can read the bytes.
 ///
@@ -57,11 +67,30 @@ pub fn encode_over<T: Serialize + DeserializeOwned>(
     let Some(known) = known_bytes::<T>(stored) else { return encode_readable(value) };
     let new = encode_sorted(value)?;
 
-    let merged = merge::keep_unknown(stored, &known, &new, normalize::<T>);
+    let merged = merge::keep_unknown(stored, &known, &new, normalize::<T>)?;
     if let Some(name) = merged.misplaced {
-        return Err(misplaced_field(name));
+        note_misplaced(name)?;
     }
     Ok(merged.bytes.map_or(new, Bytes::from))
+}
+
+/// Runs some code in which [`encode_over`] takes a changed element of a list for an edit of a similar one at its position.
+///
+/// Also returns the name of an unknown field that this may have dropped or misplaced. The caller decides whether the bytes are stored.
+#[doc(hidden)]
+pub fn matching_by_position<T>(encode: impl FnOnce() -> T) -> (T, Option<String>) {
+    /// Restores the outer value, also after a panic.
+    struct OuterFields(Option<Vec<String>>);
+
+    impl Drop for OuterFields {
+        fn drop(&mut self) {
+            MATCHED_FIELDS.set(self.0.take());
+        }
+    }
+
+    let _outer = OuterFields(MATCHED_FIELDS.replace(Some(Vec::new())));
+    let encoded = encode();
+    (encoded, MATCHED_FIELDS.take().and_then(|mut fields| fields.pop()))
 }
 
 /// As [`encode_over`], but takes a changed element of a list for an edit of a similar one at its position.
@@ -79,7 +108,7 @@ pub fn encode_over_by_position<T: Serialize + DeserializeOwned>(
     let Some(known) = known_bytes::<T>(stored) else { return encode_readable(value) };
     let new = encode_sorted(value)?;
 
-    let merged = merge::keep_unknown(stored, &known, &new, normalize::<T>).bytes;
+    let merged = merge::keep_unknown(stored, &known, &new, normalize::<T>)?.bytes;
     Ok(merged.map_or(new, Bytes::from))
 }
 
@@ -89,15 +118,23 @@ fn known_bytes<T: Serialize + DeserializeOwned>(stored: &[u8]) -> Option<Bytes> 
     encode_sorted(&read).ok()
 }
 
-fn misplaced_field(name: &[u8]) -> SerializeError {
+/// Passes a field without a certain element to [`matching_by_position`], or refuses the change.
+fn note_misplaced(name: &[u8]) -> Result<(), SerializeError> {
     let name: String =
         decode::<&str>(name).unwrap_or_default().chars().take(NAME_CHARS_MAX).collect();
-    SerializeError(format!(
-        "an element of a changed list has data in the field {name:?} that this program does not know, and the change does not \
-         show whether that element was edited or replaced. Nothing was stored. Make the change with a release that knows the \
-         data, or give the elements a unique field `id`. To drop all unknown data, replace the whole value: in an entity, call \
-         `cx.overwrite_state()`"
-    ))
+
+    MATCHED_FIELDS.with_borrow_mut(|fields| match fields {
+        Some(fields) => {
+            fields.push(name);
+            Ok(())
+        }
+        None => Err(SerializeError(format!(
+            "an element of a changed list has data in the field {name:?} that this program does not know, and the change does \
+             not show whether that element was edited or replaced. Nothing was stored. If another release uses the field, make \
+             the change with that release, or give the elements a unique field `id`. If none does, drop the field by writing \
+             the whole value once: with `insert` or `put`, or after a removal in replicated data"
+        ))),
+    })
 }
 
 /// Returns true if a value has exactly these bytes, so that they have nothing that its type does not know.

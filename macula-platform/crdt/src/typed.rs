@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use macula_core::wire::{
-    SerializeError, decode, encode_over, encode_readable, encode_sorted, normal_form, normalize,
+    SerializeError, check_options, decode, encode_over, encode_readable, encode_sorted,
+    normal_form, normalize,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -36,7 +37,9 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
             Some(stored) => encode_over(value, stored),
             None => encode_readable(value),
         };
-        Ok(Arc::from(&*self.encode_result(bytes)?))
+        let bytes = self.encode_result(bytes)?;
+        self.encode_result(check_options(value, &bytes))?;
+        Ok(Arc::from(&*bytes))
     }
 
     fn decode<V: DeserializeOwned>(&self, bytes: &[u8]) -> Result<V, Error> {

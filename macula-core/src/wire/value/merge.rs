@@ -12,10 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use self::lists::{ElementOrigins, StoredElements};
 use crate::wire::canonical::put_header;
+use crate::wire::error::SerializeError;
 use crate::wire::scan::{DEPTH_CAP, elements};
 
-/// Maximum number of field names that are tried one by one.
-const NAMES_MAX: usize = 64;
+/// Maximum number of decodings in a search for the fields that a type reads. Beyond it, the search fails and drops nothing.
+const TRIALS_MAX: usize = 512;
 
 /// Encoded text that no program stores.
 const FOREIGN_TEXT: &[u8] = b"\xa8\0unknown";
@@ -37,16 +38,17 @@ pub(super) fn keep_unknown<'a>(
     known: &'a [u8],
     new: &'a [u8],
     normalize: NormalizeFn,
-) -> MergedValue<'a> {
+) -> Result<MergedValue<'a>, SerializeError> {
     let versions = [stored, known, new];
     let all = FieldMerge::run(versions, None);
 
     // A part can differ from the known bytes although the type reads it, for example under an alias.
-    let mut doubtful = all.doubtful.iter().take(NAMES_MAX);
-    let unknown = doubtful.find(|(_, part)| is_ignored(stored, part, normalize));
-    let misplaced = unknown.map(|(field, _)| field.name);
+    let mut doubtful = all.doubtful.iter();
+    let unknown =
+        doubtful.by_ref().take(TRIALS_MAX).find(|(_, part)| is_ignored(stored, part, normalize));
+    let misplaced = unknown.or_else(|| doubtful.next()).map(|(field, _)| field.name);
 
-    MergedValue { bytes: readable_merge(all, versions, normalize), misplaced }
+    Ok(MergedValue { bytes: readable_merge(all, versions, normalize)?, misplaced })
 }
 
 /// Returns the result of a merge, without the fields that would change how the type reads it.
@@ -54,27 +56,41 @@ fn readable_merge<'a>(
     all: FieldMerge<'a>,
     versions @ [_, _, new]: Versions<'a>,
     normalize: NormalizeFn,
-) -> Option<Vec<u8>> {
+) -> Result<Option<Vec<u8>>, SerializeError> {
     if all.out == new {
-        return None;
+        return Ok(None);
     }
 
-    let expected = normalize(new)?;
+    let Some(expected) = normalize(new) else { return Ok(None) };
     let is_right = |bytes: &[u8]| normalize(bytes).is_some_and(|read| read == expected);
     if is_right(&all.out) {
-        return Some(all.out);
+        return Ok(Some(all.out));
     }
 
-    // The type does read some of the fields, for example under an alias.
+    // The type does read some of the fields, for example under an alias. A group with such a name is halved.
+    let names = Vec::from_iter(all.names);
+    let mut groups = vec![names.as_slice()];
     let mut harmless = BTreeSet::new();
-    for name in all.names.into_iter().take(NAMES_MAX) {
-        harmless.insert(name);
-        if !is_right(&FieldMerge::run(versions, Some(harmless.clone())).out) {
-            harmless.remove(name);
+    for _ in 0..TRIALS_MAX {
+        let Some(group) = groups.pop() else {
+            let out = FieldMerge::run(versions, Some(harmless)).out;
+            return Ok(is_right(&out).then_some(out));
+        };
+
+        let allowed = harmless.iter().chain(group).copied().collect();
+        if is_right(&FieldMerge::run(versions, Some(allowed)).out) {
+            harmless.extend(group);
+        } else if group.len() > 1 {
+            let (first, second) = group.split_at(group.len() / 2);
+            groups.extend([second, first]);
         }
     }
-    let out = FieldMerge::run(versions, Some(harmless)).out;
-    is_right(&out).then_some(out)
+
+    Err(SerializeError(
+        "its type reads so many stored names under other ones that the unknown fields cannot be found. Nothing was stored. To \
+         drop all unknown fields, write the whole value once: in an entity, call `cx.overwrite_state()`"
+            .to_owned(),
+    ))
 }
 
 /// Returns true if the type reads the same value whatever stands in `part`, which is a slice of `stored`.
@@ -222,7 +238,8 @@ const fn is_text(value: &[u8]) -> bool {
 }
 
 /// Returns the keys and values of a map, or `None` for another value.
-fn entries(value: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
+#[must_use]
+pub fn entries(value: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
     let is_map = matches!(value.first(), Some(0x80..=0x8f | 0xde | 0xdf));
     if !is_map {
         return None;
@@ -232,7 +249,8 @@ fn entries(value: &[u8]) -> Option<Vec<(&[u8], &[u8])>> {
 }
 
 /// Returns the elements of an array, or `None` for another value.
-fn list(value: &[u8]) -> Option<Vec<&[u8]>> {
+#[must_use]
+pub fn list(value: &[u8]) -> Option<Vec<&[u8]>> {
     let is_array = matches!(value.first(), Some(0x90..=0x9f | 0xdc | 0xdd));
     if is_array { elements(value) } else { None }
 }

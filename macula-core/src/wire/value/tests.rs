@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{
-    encode_over, encode_over_by_position, encode_readable, encode_sorted, normal_form, normalize,
+    check_options, encode_over, encode_over_by_position, encode_readable, encode_sorted,
+    matching_by_position, normal_form, normalize, options,
 };
 use crate::wire::{decode, encode};
 
@@ -100,7 +101,8 @@ fn change_of_an_element_with_unknown_fields_and_without_an_id_is_refused() {
 
 #[test]
 fn elements_that_differ_only_in_unknown_fields_are_not_taken_for_each_other() {
-    let (paid, unpaid) = (seat("ada", 1, true), seat("ada", 1, false));
+    let paid = seat("ada", 1, true);
+    let unpaid = seat("ada", 1, false);
     let stored = json!([paid, unpaid]);
     assert_refused(&stored, "paid", |all: &mut Vec<Seat>| drop(all.remove(0)));
     assert_refused(&stored, "paid", |all: &mut BTreeSet<Seat>| {
@@ -179,7 +181,7 @@ fn encoding_by_position_keeps_the_fields_of_a_similar_element() {
 }
 
 #[test]
-fn stored_collection_keeps_its_order_whatever_its_name_is() {
+fn collection_keeps_its_order_whatever_its_name_is() {
     #[derive(Deserialize)]
     struct HashSet(Vec<u8>);
 
@@ -199,6 +201,7 @@ fn stored_collection_keeps_its_order_whatever_its_name_is() {
     }
 
     assert_eq!(encode_sorted(&HashSet(vec![2, 1])).unwrap(), encode(&[2, 1]).unwrap());
+    assert_ne!(normal_form(&HashSet(vec![2, 1])), normal_form(&HashSet(vec![1, 2])));
     let unordered: std::collections::HashSet<u8> = (0..20).collect();
     assert_eq!(encode_sorted(&unordered).unwrap(), encode(&Vec::from_iter(0..20)).unwrap());
 }
@@ -311,4 +314,89 @@ fn normal_form_keeps_order_of_tuple_structs_and_handwritten_sequences() {
 #[test]
 fn change_drops_unknown_fields_with_their_element() {
     assert_eq!(changed(&json!([seat("ada", 1, true)]), Vec::<Seat>::clear), json!([]));
+}
+
+#[test]
+fn matching_by_position_names_the_field_and_ends_with_its_scope() {
+    let stored = json!([seat("ada", 1, true)]);
+    let edit = |all: &mut Vec<Seat>| all[0].row = 7;
+
+    let (seats, field) = matching_by_position(|| changed(&stored, edit));
+    assert_eq!(seats, json!([seat("ada", 7, true)]));
+    assert_eq!(field.as_deref(), Some("paid"));
+
+    assert_eq!(matching_by_position(|| changed(&stored, Vec::<Seat>::clear)).1, None);
+    assert_refused(&stored, "paid", edit);
+}
+
+#[test]
+fn alias_drops_none_of_many_unknown_fields() {
+    #[derive(Serialize, Deserialize)]
+    struct Job {
+        #[serde(alias = "tries")]
+        attempts: u32,
+    }
+    let job = |name: &str, count: u32| {
+        let unknown = (0..1_000).map(|number| (format!("field{number}"), json!(number)));
+        Value::from_iter(unknown.chain([(name.to_owned(), json!(count))]))
+    };
+    assert!(changed(&job("tries", 1), |job: &mut Job| job.attempts += 1) == job("attempts", 2));
+}
+
+/// Map that reads each key in lower case, so that a stored key is like an alias.
+#[derive(Serialize, Deserialize)]
+#[serde(from = "BTreeMap<String, u32>")]
+struct LowerCaseMap(BTreeMap<String, u32>);
+
+impl From<BTreeMap<String, u32>> for LowerCaseMap {
+    fn from(map: BTreeMap<String, u32>) -> Self {
+        Self(map.into_iter().map(|(key, value)| (key.to_lowercase(), value)).collect())
+    }
+}
+
+#[test]
+fn many_aliases_hide_no_unknown_field() {
+    #[derive(Serialize, Deserialize)]
+    struct Scores {
+        scores: LowerCaseMap,
+    }
+    let scores = |count| Value::from_iter((0..count).map(|number| (format!("A{number}"), 1)));
+
+    let stored = json!([{ "scores": scores(100), "paid": true }]);
+    assert_refused(&stored, "paid", |all: &mut Vec<Scores>| all[0].scores.0.clear());
+
+    let stored = json!({ "scores": scores(100), "paid": true });
+    let cleared = changed(&stored, |it: &mut Scores| it.scores.0.clear());
+    assert_eq!(cleared, json!({ "scores": {}, "paid": true }));
+
+    let stored = json!({ "scores": scores(300), "paid": true });
+    let refusal = try_change(&stored, |it: &mut Scores| it.scores.0.clear()).unwrap_err();
+    assert!(refusal.contains("so many stored names"), "{refusal}");
+}
+
+#[test]
+fn some_that_is_read_back_as_none_is_found() {
+    #[derive(Default, Serialize, Deserialize)]
+    #[expect(clippy::option_option, reason = "the subject of the test")]
+    struct Profile {
+        avatars: Vec<Option<Option<String>>>,
+        extra: Option<Value>,
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+        phone: Option<Option<String>>,
+    }
+    fn present<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+        from: D,
+    ) -> Result<Option<T>, D::Error> {
+        T::deserialize(from).map(Some)
+    }
+    let check = |profile: Profile| check_options(&profile, &encode(&profile).unwrap());
+
+    let avatars = vec![None, Some(Some(String::new()))];
+    check(Profile { avatars, extra: Some(json!([null])), phone: Some(None) }).unwrap();
+
+    let refusal = check(Profile { avatars: vec![Some(None)], ..Profile::default() }).unwrap_err();
+    assert!(refusal.0.contains("\"avatars\""), "{refusal}");
+    let refusal = check(Profile { extra: Some(Value::Null), ..Profile::default() }).unwrap_err();
+    assert!(refusal.0.contains("\"extra\""), "{refusal}");
+    assert_eq!(options::report("Profile", "extra", false), Ok(()));
 }

@@ -1,7 +1,7 @@
 //! Encoding of typed values, as MessagePack with the names of their fields.
 
 use bytes::Bytes;
-use macula_core::wire::{decode, encode_over, encode_readable};
+use macula_core::wire::{check_options, decode, encode_over, encode_readable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -34,7 +34,9 @@ pub fn encode_value<T: Serialize + DeserializeOwned>(
 ) -> Result<Bytes, Error> {
     let encoded =
         stored.map_or_else(|| encode_readable(value), |stored| encode_over(value, stored));
-    encoded.map_err(Error::encode)
+    let encoded = encoded.map_err(Error::encode)?;
+    check_options(value, &encoded).map_err(Error::encode)?;
+    Ok(encoded)
 }
 
 #[cfg(test)]

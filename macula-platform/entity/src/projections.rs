@@ -29,6 +29,7 @@ mod retirement;
 mod scan;
 mod status;
 mod task;
+mod witness;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -52,6 +53,7 @@ use crate::placement::table::PlacementTable;
 use crate::projection::Projection;
 use crate::rows::projection::ProjectionKeys;
 use crate::runtime::EntityRuntime;
+use crate::store::selection::EMBEDDED;
 
 /// Returns the workers of the projections of a kind that this node hosts. The caller has to start them.
 #[must_use]
@@ -168,6 +170,8 @@ impl ProjectionTask {
 
         let keys = ProjectionKeys::new(&self.kind, &self.name);
         let epoch = store.acquire(vec![keys.fence.clone()]).await?;
-        Ok(FencedProjection { task: self, status, hosted, keys, store, epoch, batch: ().into() })
+        let is_embedded = marker.name == EMBEDDED;
+        let batch = ().into();
+        Ok(FencedProjection { task: self, status, hosted, keys, store, is_embedded, epoch, batch })
     }
 }

@@ -19,6 +19,7 @@ mod moves;
 mod overload;
 mod ownership;
 mod prefixes;
+mod projections;
 mod quotas;
 mod repairs;
 mod reverse_ranges;

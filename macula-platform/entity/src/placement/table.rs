@@ -8,6 +8,7 @@
 //! | `kinds/KIND/shard/NUMBER` | the owner | that of the owner |
 //! | `kinds/KIND/labels` | the labels whose rows are complete | none |
 //! | `kinds/KIND/queue/SCOPE/NAME` | none: the queue may have [jobs without a record](super::kind_queues) | none |
+//! | `kinds/KIND/projection/NAME` | the stamp by which a projection notices the restore of a database. The table skips it | none |
 //! | `kinds/macula-jobs/hold/WORKER/LEASE` | none: a worker of jobs lives. The table skips these keys | its own |
 
 use std::collections::{BTreeMap, VecDeque};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::ops::Range;
 use std::panic::AssertUnwindSafe;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use macula_core::backoff::exponential_delay;
@@ -16,6 +16,7 @@ use super::batch::{BatchFailure, ChangeBatch, MarkedEntity};
 use super::fenced::FencedProjection;
 use super::pacer::DeliveryPacer;
 use super::progress::{TrackedProgress, first_unused_version};
+use super::witness::{STAMP_INTERVAL, StampWitness};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::PAGE_ROWS;
@@ -43,6 +44,9 @@ struct ProjectionDelivery<'a> {
     has_advanced: bool,
     /// True if the current pass has left a mark.
     is_partial: bool,
+    /// True if the handler may have run since the voters last got a stamp.
+    needs_stamp: bool,
+    next_stamp_at: Instant,
 }
 
 /// Gives the handler all marked entities, until the store fails.
@@ -60,6 +64,9 @@ pub(super) async fn run(
         versions: 0..0,
         has_advanced: false,
         is_partial: false,
+        // The node before this one may have ended between a batch and its stamp.
+        needs_stamp: true,
+        next_stamp_at: TokioClock.now(),
     };
 
     let mut idle_passes = 0_u32;
@@ -67,6 +74,7 @@ pub(super) async fn run(
         let began = TokioClock.now();
         let has_scanned = fenced.status.has_scanned();
         delivery.pass().await?;
+        delivery.stamp_if_due().await?;
         fenced.status.note_store_success();
         if !delivery.is_partial {
             delivery.pacer.reset();
@@ -101,8 +109,22 @@ impl ProjectionDelivery<'_> {
             self.is_partial |= self.pacer.remove_waiting(TokioClock.now(), &mut marked);
             while !marked.is_empty() {
                 self.deliver_next(&mut marked).await?;
+                self.stamp_if_due().await?;
             }
         }
+        Ok(())
+    }
+
+    async fn stamp_if_due(&mut self) -> Result<(), Error> {
+        let now = TokioClock.now();
+        if self.fenced.is_embedded || !self.needs_stamp || now < self.next_stamp_at {
+            return Ok(());
+        }
+        self.next_stamp_at = now + STAMP_INTERVAL;
+
+        // The batches go on while the voters refuse the write, and the next stamp makes up for it.
+        let stamp = self.progress.raise_stamp(self.fenced).await?;
+        self.needs_stamp = StampWitness::of(self.fenced.task).write(stamp).await.is_err();
         Ok(())
     }
 
@@ -160,6 +182,7 @@ impl ProjectionDelivery<'_> {
             let version = self.next_version().await.map_err(BatchFailure::Store)?;
             self.fenced.write(&assumed, true).await?;
             self.fenced.confirm_ownership().await.map_err(BatchFailure::Store)?;
+            self.needs_stamp = true;
             self.call_handler(version, changes).await?;
         }
 

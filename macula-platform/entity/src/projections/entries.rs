@@ -16,6 +16,7 @@ use crate::projection::LogLocation;
 use crate::rows;
 use crate::rows::projection::{EntityPosition, ProjectedLog};
 use crate::rows::record::EntityRecord;
+use crate::rows::record::repaired_logs::LogNumbering;
 use crate::rows::reference::{entry_key, index_key, parse_index};
 
 /// Log of an entity, as its committed record has it.
@@ -27,6 +28,7 @@ pub(super) struct CommittedLog<'a> {
     indices: Range<u64>,
     /// Entries of a log without rows.
     in_state: Option<Vec<(u64, Bytes)>>,
+    numbering: LogNumbering,
 }
 
 /// Relation between a log and the entries that the handler has got.
@@ -45,10 +47,10 @@ pub(super) enum LogReading {
 #[display(
     "a repair has renumbered its log, which would overwrite dropped entries in the copy. Give `macula entity replace` the log as \
      {{\"start\": {}, \"entries\": [..]}}, and add to that start the number of entries that the log has dropped since",
-    position.start
+    position.start.saturating_add(position.shortfall)
 )]
 pub(super) struct RenumberedLog {
-    /// Position that keeps the refusal until a later repair replaces the log.
+    /// Position that keeps the refusal until a later repair corrects the indices.
     pub(super) position: ProjectedLog,
 }
 
@@ -74,7 +76,11 @@ impl<'a> CommittedLog<'a> {
                 (ProjectedLog::IN_STATE, indices, Some(entries))
             }
         };
-        Self { address, record, id, indices, in_state }
+
+        let state = record.state.as_deref().unwrap_or_default();
+        let row_id = in_state.is_none().then_some(id);
+        let numbering = record.repaired_logs.numbering_of(state, row_id, &indices);
+        Self { address, record, id, indices, in_state, numbering }
     }
 
     /// Returns the position to assume for an entity without one. The copy can have its entries from a predecessor, or from the
@@ -95,8 +101,11 @@ impl<'a> CommittedLog<'a> {
         let is_replaced =
             !earlier.iter().any(|log| self.continues(*log)) && earlier.iter().any(is_gone);
 
-        let renumbered = earlier.iter().copied().find(|log| self.lost_start(*log).is_some());
-        let unread = (!is_replaced).then(|| self.position_at(0));
+        let renumbered = earlier.iter().copied().find(|log| self.shortfall(*log) > 0);
+
+        // A diverged copy has entries that no position describes, and these can be from before any repair.
+        let shift = if progress.is_diverged() { 0 } else { self.numbering.shift };
+        let unread = (!is_replaced).then(|| ProjectedLog { shift, ..self.position_at(0) });
         let log = renumbered.or(unread);
         Ok(EntityPosition { state: None, log, version: progress.version })
     }
@@ -112,9 +121,10 @@ impl<'a> CommittedLog<'a> {
         let Some(log) = last.log.filter(|log| self.continues(*log)) else {
             return Ok(LogReading::Reset);
         };
-        if let Some(start) = self.lost_start(log) {
+        let shortfall = self.shortfall(log);
+        if shortfall > 0 {
             let position =
-                ProjectedLog { start, is_renumbered: true, ..self.position_at(log.next) };
+                ProjectedLog { shift: log.shift, shortfall, ..self.position_at(log.next) };
             return Err(RenumberedLog { position });
         }
 
@@ -138,7 +148,8 @@ impl<'a> CommittedLog<'a> {
             next,
             start: self.indices.start,
             last_repair: self.record.repaired_logs.last_repair,
-            is_renumbered: false,
+            shift: self.numbering.shift,
+            shortfall: 0,
         }
     }
 
@@ -148,7 +159,7 @@ impl<'a> CommittedLog<'a> {
         let has_got_rows = earlier.id == ProjectedLog::IN_STATE
             && earlier.start <= self.indices.start
             && earlier.next <= self.indices.end;
-        earlier.id == self.id || has_got_rows || earlier.is_renumbered || self.is_repair_of(earlier)
+        earlier.id == self.id || has_got_rows || earlier.shortfall > 0 || self.is_repair_of(earlier)
     }
 
     /// Returns true if a repair may have put this log in the place of an earlier one.
@@ -171,16 +182,24 @@ impl<'a> CommittedLog<'a> {
         !self.record.rows.collections.contains(&earlier.id)
     }
 
-    /// Returns the first index of an earlier log, if a repair has replaced that log by one that began before it.
-    fn lost_start(&self, earlier: ProjectedLog) -> Option<u64> {
+    /// Returns the number by which repairs have made the indices of this log lower than those of an earlier one.
+    fn shortfall(&self, earlier: ProjectedLog) -> u64 {
+        let by_shift = self.numbering.shift.saturating_sub(earlier.shift);
+
         // A renumbered log reaches the earlier start when it drops entries, and its indices are then still wrong.
-        if earlier.is_renumbered && !self.has_repair_after(earlier) {
-            return Some(earlier.start);
+        let has_repair = self.has_repair_after(earlier);
+        if earlier.shortfall > 0 && !has_repair {
+            return earlier.shortfall;
+        }
+        if !self.is_repair_of(earlier) {
+            return by_shift;
         }
 
+        // The shift lacks a repair of a damaged record, one by a host of release 0.4.0, and one of a log that has moved.
         let noted = self.record.repaired_logs.start_of(earlier.id);
-        let start = earlier.start.max(noted.unwrap_or(0));
-        (self.is_repair_of(earlier) && self.indices.start < start).then_some(start)
+        let needed_start = earlier.start.max(noted.unwrap_or(0)).saturating_add(earlier.shortfall);
+        let given_start = if has_repair { self.numbering.start } else { self.indices.start };
+        by_shift.max(needed_start.saturating_sub(given_start))
     }
 
     /// Returns the first entries that a reading needs, or `None` if the log was deleted while they were read.
@@ -207,8 +226,10 @@ impl<'a> CommittedLog<'a> {
             None => read_rows(fenced, address, id, start..indices.end).await?,
         };
 
-        let after_page = entries.last().filter(|_| has_more).map(|(index, _)| index + 1);
-        let next = after_page.unwrap_or(indices.end);
+        let next = match entries.last() {
+            Some((index, _)) if has_more => index + 1,
+            _ => indices.end,
+        };
 
         // The rows of a deleted log go in several commits. The rest of them would reach the handler as a log with a gap.
         let has_gap = (entries.len() as u64) < next.saturating_sub(start);

@@ -19,6 +19,8 @@ pub(super) struct FencedProjection<'a> {
     pub(super) hosted: Arc<KindRuntime>,
     pub(super) keys: ProjectionKeys,
     pub(super) store: Arc<dyn EntityStore>,
+    /// True if the store is the voters' own, and no database.
+    pub(super) is_embedded: bool,
     pub(super) epoch: u64,
     /// Lock that a batch holds from its first read to its last write.
     pub(super) batch: tokio::sync::Mutex<()>,

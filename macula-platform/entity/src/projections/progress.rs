@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use macula_core::clock::{Clock as _, TokioClock};
 
 use super::fenced::FencedProjection;
+use super::witness::StampWitness;
 use crate::error::Error;
 use crate::limits::millis;
 use crate::rows::projection::{
@@ -47,17 +48,19 @@ impl TrackedProgress {
         let stored = ProjectionProgress::from_row(row.as_deref());
         let predecessors = predecessors(fenced).await?;
 
-        // A shared store is in no backup, and the recovery of a cluster leaves it as it is.
-        let origin = match fenced.store.shared() {
-            Some(_) => None,
-            None => Some(OwningCluster::local(&fenced.task.runtime.0.parts.kv).await?),
-        };
+        // A database is in no backup of the voters, and the recovery of a cluster leaves it as it is.
+        let mut progress = ProjectionProgress { origin: None, is_retired: false, ..stored.clone() };
+        if fenced.is_embedded {
+            progress.origin = Some(OwningCluster::local(&fenced.task.runtime.0.parts.kv).await?);
+        } else {
+            progress.stamp = stored.stamp.max(StampWitness::of(fenced.task).read().await?);
+        }
 
-        let mut progress = ProjectionProgress { origin, is_retired: false, ..stored.clone() };
         let origins = stored.origin.as_ref().zip(progress.origin.as_ref());
+        let has_other_origin = origins.is_some_and(|(before, now)| before != now);
         if stored.is_retired {
             progress.diverge(CopyDivergence::Retired);
-        } else if origins.is_some_and(|(before, now)| before != now) {
+        } else if has_other_origin || stored.stamp < progress.stamp {
             progress.diverge(CopyDivergence::Restored);
         }
 
@@ -98,6 +101,25 @@ impl TrackedProgress {
         self.predecessors.iter().filter(is_new).cloned().collect()
     }
 
+    pub(super) fn is_diverged(&self) -> bool {
+        self.stored.lock().divergence.is_some()
+    }
+
+    /// Stores a higher stamp, and returns it. Fails if the database was restored under this term, so that the task begins again.
+    pub(super) async fn raise_stamp(&self, fenced: &FencedProjection<'_>) -> Result<u64, Error> {
+        let mut progress = self.stored.lock().clone();
+        let row = fenced.store.get(fenced.keys.progress.clone()).await?;
+        if ProjectionProgress::from_row(row.as_deref()).stamp < progress.stamp {
+            return Err(Error::Unavailable("the database has lost commits".to_owned()));
+        }
+
+        let stamp = progress.stamp.saturating_add(1);
+        progress.stamp = stamp;
+        fenced.write(&[(fenced.keys.progress.clone(), Some(encode(&progress)))], true).await?;
+        *self.stored.lock() = progress;
+        Ok(stamp)
+    }
+
     /// Notes that a scan of this term has ended, and that the handler has since got all marked entities.
     pub(super) async fn note_caught_up(&self, fenced: &FencedProjection<'_>) -> Result<(), Error> {
         let stored = self.stored.lock().clone();
@@ -106,7 +128,8 @@ impl TrackedProgress {
             ProjectionProgress { succeeded: BTreeMap::from_iter(succeeded), ..stored.clone() };
 
         // A host with an earlier version of the handler has not read all entities again.
-        let rebuilt_from = progress.rebuilt_from.take_if(|_| stored.version == self.version);
+        let rebuilt_from =
+            if stored.version == self.version { progress.rebuilt_from.take() } else { None };
         if rebuilt_from.is_some() {
             progress.divergence = None;
         }

@@ -7,6 +7,7 @@ use tokio::time::sleep;
 
 use super::fenced::FencedProjection;
 use super::scan::next_claims;
+use super::witness::StampWitness;
 use crate::error::Error;
 use crate::limits::PAGE_ROWS;
 use crate::rows;
@@ -28,6 +29,9 @@ pub(super) async fn run(fenced: &FencedProjection<'_>) -> Result<Infallible, Err
         }
         for prefix in [&fenced.keys.marks, &fenced.keys.positions] {
             delete_rows(fenced, prefix).await?;
+        }
+        if !fenced.is_embedded {
+            StampWitness::of(fenced.task).remove().await?;
         }
 
         fenced.status.note_store_success();

@@ -119,7 +119,9 @@ impl ProjectionStatus {
         self.count_batch("failed");
 
         let failures = self.state.lock().failed_batches.count();
-        if let Some(failures) = failures.filter(|_| problem.is_none()) {
+        if let Some(failures) = failures
+            && problem.is_none()
+        {
             let ProjectionTask { kind, name, .. } = &self.task;
             let why = escape::truncated(cause, CAUSE_LEN_MAX);
             tracing::warn!(

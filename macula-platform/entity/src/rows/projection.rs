@@ -42,7 +42,7 @@ pub(crate) struct EntityPosition {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) log: Option<ProjectedLog>,
     /// Version of the projection. A host of release 0.4.0 drops this field, so a later version gets the entity again.
-    #[serde(skip_serializing_if = "is_first_version")]
+    #[serde(skip_serializing_if = "is_zero")]
     pub(crate) version: u32,
 }
 
@@ -59,9 +59,12 @@ pub(crate) struct ProjectedLog {
     /// Id of the entity's last repair.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) last_repair: Option<u64>,
-    /// True if the projection has refused this log, because a repair has given it the indices of other entries.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) is_renumbered: bool,
+    /// [Shift](super::record::repaired_logs::LogNumbering::shift) at which the log has the indices of the copy.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) shift: u64,
+    /// Number by which a repair has made the indices too low. The projection refuses the log unless this is 0.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) shortfall: u64,
 }
 
 /// Facts about a whole projection, which outlast the term of a node.
@@ -76,6 +79,8 @@ pub(crate) struct ProjectionProgress {
     pub(crate) succeeded: BTreeMap<String, u64>,
     /// Marks of the cluster, which change with a restore or a recovery; `None` outside of the embedded store.
     pub(crate) origin: Option<OwningCluster>,
+    /// Number that grows after calls of the handler, and of which the voters have a copy. Stays 0 in the embedded store.
+    pub(crate) stamp: u64,
     pub(crate) divergence: Option<CopyDivergence>,
     /// True from the deletion of the positions until the projection runs again.
     pub(crate) is_retired: bool,
@@ -196,9 +201,8 @@ pub(crate) fn reservation_in(row: &[u8]) -> u64 {
     wire::decode(row).unwrap_or(0)
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "for `skip_serializing_if`")]
-const fn is_first_version(version: &u32) -> bool {
-    *version == 0
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 /// Returns the hash by which a position names a state.

@@ -140,6 +140,15 @@ pub(crate) fn split_pair(row: &Bytes) -> Option<(Bytes, Bytes)> {
     Some((row.slice(1..value_at), row.slice(value_at..)))
 }
 
+/// Splits a log that has dropped entries, and has the others in its state, into its start and its entries.
+pub(crate) fn split_shifted_log(log: &[u8]) -> Option<(u64, Vec<&[u8]>)> {
+    let fields = wire::map_entries(log).filter(|fields| fields.len() == 2)?;
+    let field = |name: &[u8]| fields.iter().find(|(key, _)| *key == name).map(|(_, value)| *value);
+
+    let start = wire::decode(field(b"\xa5start")?).ok().filter(|start| *start <= INDEX_MAX)?;
+    Some((start, wire::list_elements(field(b"\xa7entries")?)?))
+}
+
 /// Returns the row of a map with an encoded key and value.
 pub(crate) fn join_pair(key: &[u8], value: &[u8]) -> Bytes {
     [&[PAIR], key, value].concat().into()

@@ -9,10 +9,9 @@ use macula_core::wire;
 use macula_platform::entity::{EmbeddedStore, EntityStore as _, StoreCommit};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::time::sleep;
 
 use super::rebuilds::simulate;
-use super::{SECOND, TestResult, Ticket, deploy, problem_in, stored_rows};
+use super::{TestResult, Ticket, deploy, problem_in, stored_rows};
 use crate::Node;
 use crate::entity::{Entities, EntityAddress, EntityRepair, LogChange};
 use crate::test::{self, LocalMesh};
@@ -67,8 +66,17 @@ async fn fill(mesh: &LocalMesh, archive: &SharedArchive) -> TestResult<Node> {
     node.entity::<Ticket>("a").comment(0, 10).await?;
     until_comments(mesh, archive, 0..10).await?;
     node.entity::<Ticket>("a").trim(3).await?;
-    sleep(5 * SECOND).await;
+    if !archive.lock().loses_responses {
+        until_projected(mesh).await?;
+    }
     Ok(node)
+}
+
+/// Waits until the positions of all changes are stored.
+async fn until_projected(mesh: &LocalMesh) -> TestResult {
+    let marks = async || stored_rows(&mesh.node(0), "due/ticket/unprojected/").await.unwrap();
+    mesh.until(marks, |count| *count == 0).await?;
+    Ok(())
 }
 
 /// Gives the ticket a new log with some comments, which keeps only the last two.
@@ -100,10 +108,11 @@ async fn overwrite_record(mesh: &LocalMesh, row: Bytes) -> TestResult {
     Ok(())
 }
 
-/// Waits until the projection refuses the ticket, and asks for the start 7.
-async fn until_refused(mesh: &LocalMesh, node: &Node) -> TestResult {
-    let problem = mesh.until(async || problem_in(&node.health().await), Option::is_some).await?;
-    assert_contains(problem.unwrap(), r#"the log as {"start": 7, "#);
+/// Waits until the projection refuses the ticket, and asks for some start.
+async fn until_refused(mesh: &LocalMesh, node: &Node, start: u64) -> TestResult {
+    let advice = format!(r#"the log as {{"start": {start}, "#);
+    let problem = async || problem_in(&node.health().await).unwrap_or_default();
+    mesh.until(problem, |problem| problem.contains(&advice)).await?;
     Ok(())
 }
 
@@ -149,7 +158,7 @@ fn repair_corrects_the_entries_that_it_has_and_keeps_the_dropped_ones() -> test:
         until_comments(&mesh, &archive, (0..8).chain([80, 9])).await?;
 
         // This time, the log has rows again before the handler gets it.
-        sleep(5 * SECOND).await;
+        until_projected(&mesh).await?;
         archive.lock().is_down = true;
         repair(&mesh, &node, json!({ "start": 7, "entries": [7, 8, 9] })).await?;
         node.entity::<Ticket>("a").comment(10, 1).await?;
@@ -165,7 +174,7 @@ fn repair_that_renumbers_a_log_is_kept_from_the_copy_until_the_start_is_back() -
         let node = fill(&mesh, &archive).await?;
 
         repair(&mesh, &node, json!([7, 8, 9])).await?;
-        until_refused(&mesh, &node).await?;
+        until_refused(&mesh, &node, 7).await?;
         until_comments(&mesh, &archive, 0..10).await?;
 
         repair(&mesh, &node, json!({ "start": 7, "entries": [7, 8, 9, 10] })).await?;
@@ -179,20 +188,92 @@ fn renumbered_log_stays_refused_when_it_reaches_its_earlier_start() -> test::Res
         let archive = SharedArchive::default();
         let node = fill(&mesh, &archive).await?;
         repair(&mesh, &node, json!([7, 8, 9])).await?;
-        until_refused(&mesh, &node).await?;
+        until_refused(&mesh, &node, 7).await?;
 
         node.entity::<Ticket>("a").comment(10, 7).await?;
         node.entity::<Ticket>("a").trim(3).await?;
-        sleep(60 * SECOND).await;
+        until_refused(&mesh, &node, 14).await?;
         until_comments(&mesh, &archive, 0..10).await?;
 
         // The refusal outlasts the node, and the name of the projection.
         let node =
             deploy(&mesh, archived("history", &archive).retire_projection("archive")).await?;
-        until_refused(&mesh, &node).await?;
+        until_refused(&mesh, &node, 14).await?;
 
         repair(&mesh, &node, json!({ "start": 14, "entries": [14, 15, 16] })).await?;
         until_comments(&mesh, &archive, (0..10).chain(14..17)).await
+    })
+}
+
+/// Renumbers the log while no projection runs, and lets it reach the start 7 again, now with the comments 14 to 16.
+async fn renumber_unseen(mesh: &LocalMesh) -> TestResult<Node> {
+    let node = deploy(mesh, Ticket::entities()).await?;
+    repair(mesh, &node, json!([7, 8, 9])).await?;
+    node.entity::<Ticket>("a").comment(10, 7).await?;
+    node.entity::<Ticket>("a").trim(3).await?;
+    Ok(node)
+}
+
+#[test]
+fn renumbered_log_is_refused_although_it_reaches_its_start_before_the_first_read() -> test::Result {
+    for is_damaged in [false, true] {
+        LocalMesh::simulated(1).run(async move |mesh| {
+            let archive = SharedArchive::default();
+            fill(&mesh, &archive).await?;
+            if is_damaged {
+                overwrite_record(&mesh, "junk".into()).await?;
+            }
+            renumber_unseen(&mesh).await?;
+
+            let node = deploy(&mesh, archived("archive", &archive)).await?;
+            until_refused(&mesh, &node, 14).await?;
+
+            // This repair puts the export back as it is. The error then names the start that one further drop gives.
+            repair(&mesh, &node, json!({ "start": 7, "entries": [14, 15, 16] })).await?;
+            node.entity::<Ticket>("a").trim(2).await?;
+            until_refused(&mesh, &node, 15).await?;
+
+            repair(&mesh, &node, json!({ "start": 15, "entries": [15, 16] })).await?;
+            until_comments(&mesh, &archive, (0..10).chain(15..17)).await
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn renumbered_log_is_refused_after_an_unseen_repair_with_its_wrong_start() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        let archive = SharedArchive::default();
+        fill(&mesh, &archive).await?;
+        let node = renumber_unseen(&mesh).await?;
+        repair(&mesh, &node, json!({ "start": 7, "entries": [14, 15, 16] })).await?;
+
+        let node = deploy(&mesh, archived("archive", &archive)).await?;
+        until_refused(&mesh, &node, 14).await?;
+        until_comments(&mesh, &archive, 0..10).await
+    })
+}
+
+#[test]
+fn renumbered_log_is_refused_after_a_retirement_and_not_by_a_new_projection() -> test::Result {
+    LocalMesh::simulated(1).run(async |mesh| {
+        let archive = SharedArchive::default();
+        fill(&mesh, &archive).await?;
+        let node = deploy(&mesh, Ticket::entities().retire_projection("archive")).await?;
+        let positions = async || stored_rows(&node, "projected/ticket/archive/").await.unwrap();
+        mesh.until(positions, |count| *count == 0).await?;
+        renumber_unseen(&mesh).await?;
+
+        let node = deploy(&mesh, archived("archive", &archive)).await?;
+        until_refused(&mesh, &node, 14).await?;
+
+        let new_archive = SharedArchive::default();
+        let target = Arc::clone(&new_archive);
+        let write = move |changes| std::future::ready(target.lock().apply(changes));
+        let both = archived("archive", &archive).project_log("new", |it| &it.comments, write);
+        deploy(&mesh, both).await?;
+        until_comments(&mesh, &new_archive, 14..17).await?;
+        until_comments(&mesh, &archive, 0..10).await
     })
 }
 
@@ -204,7 +285,7 @@ fn second_repair_that_renumbers_a_log_is_kept_from_the_copy() -> test::Result {
             let node = fill(&mesh, &archive).await?;
             repair(&mesh, &node, json!({ "start": 7, "entries": [7, 80, 9] })).await?;
             until_comments(&mesh, &archive, (0..8).chain([80, 9])).await?;
-            sleep(5 * SECOND).await;
+            until_projected(&mesh).await?;
 
             let node = deploy(&mesh, Ticket::entities()).await?;
             repair(&mesh, &node, json!([7, 8, 9])).await?;
@@ -212,7 +293,7 @@ fn second_repair_that_renumbers_a_log_is_kept_from_the_copy() -> test::Result {
                 node.entity::<Ticket>("a").comment(10, 1).await?;
             }
             let node = deploy(&mesh, archived("archive", &archive)).await?;
-            until_refused(&mesh, &node).await?;
+            until_refused(&mesh, &node, 7).await?;
 
             repair(&mesh, &node, json!({ "start": 7, "entries": [7, 8, 9, 10] })).await?;
             until_comments(&mesh, &archive, 0..11).await
@@ -228,7 +309,7 @@ fn handler_that_replaces_a_repaired_log_resets_the_copy() -> test::Result {
         let node = fill(&mesh, &archive).await?;
         repair(&mesh, &node, json!({ "start": 7, "entries": [7, 80, 9] })).await?;
         until_comments(&mesh, &archive, (0..8).chain([80, 9])).await?;
-        sleep(5 * SECOND).await;
+        until_projected(&mesh).await?;
 
         node.entity::<Ticket>("a").clear().await?;
         until_comments(&mesh, &archive, []).await
@@ -295,10 +376,10 @@ fn vec_that_becomes_a_log_and_drops_entries_at_once_keeps_them_in_the_copy() -> 
         repair(&mesh, &node, json!([0, 1, 2, 3])).await?;
         until_comments(&mesh, &archive, 0..4).await?;
 
-        sleep(5 * SECOND).await;
+        until_projected(&mesh).await?;
         node.entity::<Ticket>("a").trim(1).await?;
         node.entity::<Ticket>("a").comment(4, 1).await?;
-        sleep(5 * SECOND).await;
+        until_projected(&mesh).await?;
         until_comments(&mesh, &archive, 0..5).await
     })
 }
@@ -318,7 +399,7 @@ fn new_log_resets_the_copy_although_it_has_dropped_entries() -> test::Result {
         until_comments(&mesh, &archive, 118..120).await?;
 
         // Only the predecessor has got the second log.
-        sleep(5 * SECOND).await;
+        until_projected(&mesh).await?;
         archive.lock().is_down = true;
         replace_log(&node, 200..230).await?;
         deploy(&mesh, archived("history", &archive).retire_projection("archive")).await?;

@@ -11,10 +11,13 @@ use crate::test::{self, LocalMesh};
 #[test]
 fn batch_comes_again_if_its_handler_has_seen_the_drain() -> test::Result {
     LocalMesh::simulated(1).run(async |mesh| {
-        let (node, table) = (mesh.node(0), SharedTable::default());
-        let (drain, target) = (node.drain_signal().clone(), Arc::clone(&table));
+        let node = mesh.node(0);
+        let table = SharedTable::default();
+        let drain = node.drain_signal().clone();
+        let target = Arc::clone(&table);
         let write = move |changes: Vec<StateChange<Ticket>>| {
-            let (drain, table) = (drain.clone(), Arc::clone(&target));
+            let drain = drain.clone();
+            let table = Arc::clone(&target);
             async move {
                 if table.lock().attempts > 0 {
                     return table.lock().apply(changes);

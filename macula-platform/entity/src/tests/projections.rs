@@ -1,0 +1,130 @@
+//! Projections whose store changes behind their backs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use macula_core::network::BoxedFuture;
+use macula_core::wire;
+use macula_platform_raft::harness::until;
+use parking_lot::Mutex;
+
+use super::account::{Accounts, KIND, address};
+use super::cluster::MemoryStore;
+use super::shelf::{Shelf, ShelfOp, run_ops};
+use crate::harness::{HostProgram, SimulatedCluster};
+use crate::runtime::EntityRuntimeInternals as _;
+use crate::{
+    EncodedChange, EntityAddress, EntityBehavior, EntityRuntime, Error, LogLocation, Projection,
+    ProjectionHandler, locate_log, rows,
+};
+
+/// Program with one projection of the logs of shelves.
+#[derive(Debug, Clone, Default)]
+struct ShelfArchive(Arc<Mutex<ArchiveProbe>>);
+
+#[derive(Debug, Default)]
+struct ArchiveProbe {
+    changes: Vec<EncodedChange>,
+    /// Store in which a deletion begins between the next read of a record and that of its entries.
+    deletes_in: Option<Arc<MemoryStore>>,
+}
+
+type ArchiveCluster = SimulatedCluster<ShelfArchive>;
+
+impl HostProgram for ShelfArchive {
+    fn kinds(&self, runtime: &EntityRuntime) -> Vec<(&'static str, Box<dyn EntityBehavior>)> {
+        let name = "archive".to_owned();
+        let projections =
+            vec![Projection { name, version: 0, handler: Some(Arc::new(self.clone())) }];
+        let accounts = Accounts { runtime: runtime.clone(), probe: Arc::default(), projections };
+        vec![(KIND, Box::new(accounts))]
+    }
+}
+
+impl ProjectionHandler for ShelfArchive {
+    fn locate_log(&self, of: &EntityAddress, state: &[u8]) -> Result<Option<LogLocation>, Error> {
+        let store = self.0.lock().deletes_in.take();
+        if let Some(store) = store {
+            let mut stored = store.rows.lock();
+            let first_entry = stored.range(rows::own_rows(of)..).next().unwrap().0.clone();
+            stored.remove(&rows::state(of));
+            stored.remove(&first_entry);
+        }
+        locate_log(&wire::decode::<Shelf>(state).unwrap().log).map(Some)
+    }
+
+    fn handle(&self, _: u64, changes: Vec<EncodedChange>) -> BoxedFuture<'_, Result<(), String>> {
+        self.0.lock().changes.extend(changes);
+        Box::pin(async { Ok(()) })
+    }
+}
+
+impl ArchiveCluster {
+    /// Adds three entries to a shelf, and waits until the handler has got a further change.
+    async fn push(&self, id: &str) {
+        let count = self.probe.0.lock().changes.len();
+        let push = ShelfOp::Push { count: 3, padding: 0 };
+        run_ops(&self.caller, address(id), 1, &[push]).await.unwrap();
+        until(|| self.probe.0.lock().changes.len() > count).await;
+    }
+
+    /// Waits until the voters have a stamp above some earlier one, and returns it.
+    async fn next_stamp(&self, earlier: u64) -> u64 {
+        let key = format!("macula/placement/kinds/{KIND}/projection/archive");
+        for _ in 0..600 {
+            let item = self.caller.0.parts.kv.get(key.clone()).await.unwrap();
+            let stamp = item.map_or(0, |item| wire::decode(&item.value).unwrap());
+            if stamp > earlier {
+                return stamp;
+            }
+            tokio::time::sleep(macula_core::settings::ms(100)).await;
+        }
+        panic!("the stamp has stayed at {earlier}");
+    }
+
+    async fn replace_host(&mut self, rows: Option<BTreeMap<String, bytes::Bytes>>) {
+        let host = *self.hosts.keys().next().unwrap();
+        self.stop(host).await;
+        if let Some(rows) = rows {
+            *self.memory.rows.lock() = rows;
+        }
+        self.add_host().await;
+    }
+
+    fn divergence(&self) -> String {
+        self.hosts.values().flat_map(|host| host.runtime.diverged_projections()).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_that_is_deleted_while_it_is_read_arrives_only_as_its_deletion() {
+    let cluster = ArchiveCluster::of(1).await;
+    cluster.probe.0.lock().deletes_in = Some(Arc::clone(&cluster.memory));
+    cluster.push("a").await;
+
+    let first = cluster.probe.0.lock().changes.remove(0);
+    assert!(first.state.is_none() && first.entries.is_empty(), "{first:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn restore_of_a_database_is_a_divergence_and_a_restart_is_none() {
+    for restarts_host in [true, false] {
+        let mut cluster = ArchiveCluster::of(1).await;
+        let stamp = cluster.next_stamp(0).await;
+        cluster.replace_host(None).await;
+        let stamp = cluster.next_stamp(stamp).await;
+        assert_eq!(cluster.divergence(), "");
+
+        let backup = cluster.memory.rows.lock().clone();
+        cluster.push("a").await;
+        cluster.next_stamp(stamp).await;
+
+        if restarts_host {
+            cluster.replace_host(Some(backup)).await;
+        } else {
+            *cluster.memory.rows.lock() = backup;
+            cluster.push("b").await;
+        }
+        until(|| cluster.divergence().contains("may be ahead of the store")).await;
+    }
+}

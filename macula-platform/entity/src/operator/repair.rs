@@ -3,10 +3,12 @@
 //! A repair is a call with a reserved name, so it reaches the owner and is committed as any other call is. If no node can own
 //! the entity, the operator's node takes an epoch of the shard, and writes to the store itself.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
+use macula_platform_store::kv::command::Revision;
 
 use super::damaged_rows::delete_damaged_rows;
 use super::unhosted_erasure::erase_rows;
@@ -16,6 +18,7 @@ use crate::client::{EntityClient, EntityRequest};
 use crate::error::{EntityStoreError, Error};
 use crate::limits::{RECORD_LEN_MAX, millis};
 use crate::placement::complete_labels::withdraw;
+use crate::placement::directory::TableView;
 use crate::placement::table::PlacementTable;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{EntityRecord, encode};
@@ -78,23 +81,8 @@ impl EntityRuntime {
 
     async fn repair_once(&self, to: &EntityAddress, repair: EntityRepair) -> Result<usize, Error> {
         let table = self.read_table().await?;
-        if let Some((marker, _)) = &table.marker
-            && is_unhosted(&table, to)
-        {
-            let store = self.0.parts.stores.open_marked(marker).await?;
-            let epoch = store.acquire(vec![rows::fence(to.shard())]).await?;
-            // A host that comes after this check takes a later epoch.
-            let later = self.read_table().await?;
-            if later.marker == table.marker && is_unhosted(&later, to) {
-                if repair == EntityRepair::Erase {
-                    return erase_rows(self, &*store, epoch, to, &later).await;
-                }
-                // Only a host can derive the labels of a new state.
-                if repair.overwrites_state() && later.labels.contains_key(to.kind()) {
-                    Box::pin(withdraw(&self.0.parts.kv, to.kind(), &|_| true)).await?;
-                }
-                return repair_rows(&*store, epoch, to, repair).await;
-            }
+        if let Some(count) = self.repair_unhosted(&table, to, &repair).await? {
+            return Ok(count);
         }
 
         // An owner up to release 0.3.0 might accept a state with a version, and then misread it.
@@ -104,15 +92,77 @@ impl EntityRuntime {
             compat::check_state_version(to, state)?;
         }
 
-        self.repair_at_owner(to, repair).await
+        self.repair_at_owner(to, repair, table.revision).await
     }
 
+    /// Writes a repair to the store. Returns `None` if a host can own the entity, and changes nothing in that case.
+    async fn repair_unhosted(
+        &self,
+        table: &PlacementTable,
+        to: &EntityAddress,
+        repair: &EntityRepair,
+    ) -> Result<Option<usize>, Error> {
+        let Some((marker, _)) = &table.marker else { return Ok(None) };
+        if !is_unhosted(table, to) {
+            return Ok(None);
+        }
+
+        let store = self.0.parts.stores.open_marked(marker).await?;
+        let epoch = store.acquire(vec![rows::fence(to.shard())]).await?;
+        // A host that comes after this check takes a later epoch.
+        let later = self.read_table().await?;
+        if later.marker != table.marker || !is_unhosted(&later, to) {
+            return Ok(None);
+        }
+
+        if *repair == EntityRepair::Erase {
+            return erase_rows(self, &*store, epoch, to, &later).await.map(Some);
+        }
+        // Only a host can derive the labels of a new state.
+        if repair.overwrites_state() && later.labels.contains_key(to.kind()) {
+            Box::pin(withdraw(&self.0.parts.kv, to.kind(), &|_| true)).await?;
+        }
+        repair_rows(&*store, epoch, to, repair.clone()).await.map(Some)
+    }
+
+    /// Sends a repair to the owner, or writes it to the store if the last host ends after the revision `hosted_at`.
+    ///
+    /// A host that has crashed stays in the placement until its lease ends.
     pub(super) async fn repair_at_owner(
         &self,
         to: &EntityAddress,
         repair: EntityRepair,
+        mut hosted_at: Revision,
     ) -> Result<usize, Error> {
-        let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(&repair) };
+        let mut call = pin!(self.call_owner(to, &repair));
+        let mut view = self.0.directory.subscribe();
+        loop {
+            let has_no_host = |view: &TableView| {
+                view.as_ref().is_ok_and(|it| it.revision > hosted_at && is_unhosted(it, to))
+            };
+            let unhosted = async { view.wait_for(has_no_host).await.is_ok() };
+            tokio::select! {
+                biased;
+                result = &mut call => return result,
+                true = unhosted => {}
+            }
+
+            // The host may have made the repair before it ended.
+            let unknown = |error: Error| match error {
+                Error::Unknown(_) => error,
+                _ => Error::Unknown(format!("the last host of {to} has ended, and then: {error}")),
+            };
+            let table = self.read_table().await.map_err(unknown)?;
+            let repaired = Box::pin(self.repair_unhosted(&table, to, &repair)).await;
+            if let Some(count) = repaired.map_err(unknown)? {
+                return Ok(count);
+            }
+            hosted_at = table.revision;
+        }
+    }
+
+    async fn call_owner(&self, to: &EntityAddress, repair: &EntityRepair) -> Result<usize, Error> {
+        let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(repair) };
         let request = EntityRequest { to: to.clone(), message, once: None, timeout: TIMEOUT };
         match EntityClient::new(self).call_with_retries(None, request).await {
             Ok(reply) => wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string())),

@@ -130,7 +130,10 @@ async fn advance(
         }
 
         // A closed entity has dropped all that it has read, and must also drop what has arrived before those keys since.
-        let from = next.filter(|_| !record.is_closed()).unwrap_or_else(|| rows::inbox(address));
+        let from = match next {
+            Some(next) if !record.is_closed() => next,
+            _ => rows::inbox(address),
+        };
         writes = record.without_due_rows(address);
         page = read_inbox(store, address, from).await.map_err(unfinished)?;
     }

@@ -150,3 +150,13 @@ async fn deletion_without_a_host_keeps_the_replies_with_a_key() {
     send(&cluster.caller, keyed).await.unwrap();
     assert_eq!(call(&cluster.caller, "a", AccountOp::Read).await, Ok((0, None)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn final_deletion_succeeds_just_after_the_only_host_has_crashed() {
+    let mut cluster = AccountCluster::of(1).await;
+    call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
+    cluster.kill(11);
+
+    assert_eq!(cluster.caller.repair(&address("a"), EntityRepair::Erase).await, Ok(1));
+    assert_eq!(cluster.stored("a").await.log, Vec::<u64>::new());
+}

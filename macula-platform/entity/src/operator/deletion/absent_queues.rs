@@ -147,7 +147,9 @@ async fn remove_notes(
 
     // A message may become a job meanwhile, so the messages are read first.
     let visit_message = |key: &str, row: &Bytes| {
-        if let Some(queue) = rows::parse_message(key).filter(|_| !is_erasure(row)) {
+        if let Some(queue) = rows::parse_message(key)
+            && !is_erasure(row)
+        {
             unused.retain(|note| !note.matches(queue.id()));
         }
     };

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::wire;
+use macula_platform_store::kv::command::Revision;
 use serde::Serialize;
 use tokio::time::{sleep, timeout_at};
 
@@ -178,7 +179,7 @@ impl DeletionRun {
             return Ok(());
         }
 
-        let erased = erase(self.runtime.clone(), address.clone(), false).await;
+        let erased = erase(self.runtime.clone(), address.clone(), None).await;
         self.count(erased)?;
         self.await_one(address).await
     }
@@ -330,7 +331,8 @@ impl DeletionRun {
                 let batch = take_batch(&mut entities, &search.table);
                 let has_owners =
                     batch.iter().all(|entity| search.table.claim(entity.shard()).is_some());
-                self.erase_batch(batch, page.is_intact && has_owners, &mut pass.failures).await;
+                let owned_at = (page.is_intact && has_owners).then_some(search.table.revision);
+                self.erase_batch(batch, owned_at, &mut pass.failures).await;
             }
         }
         Ok(pass)
@@ -339,7 +341,7 @@ impl DeletionRun {
     async fn erase_batch(
         &mut self,
         batch: Vec<EntityAddress>,
-        is_direct: bool,
+        owned_at: Option<Revision>,
         failures: &mut Vec<Error>,
     ) {
         if TokioClock.now() > self.last_start {
@@ -349,7 +351,7 @@ impl DeletionRun {
 
         let mut running = FuturesUnordered::new();
         for address in batch {
-            running.push(erase(self.runtime.clone(), address, is_direct));
+            running.push(erase(self.runtime.clone(), address, owned_at));
         }
         while let Some(erased) = running.next().await {
             failures.extend(self.count(erased).err());
@@ -400,14 +402,14 @@ impl DeletionRun {
 
 /// Begins the deletion of an entity, which its host completes. Returns true if the entity had anything.
 ///
-/// With `is_direct`, the entity has an owner and an intact record. That saves two reads of the whole placement.
+/// With `owned_at`, the entity has an intact record, and an owner at that revision. That saves two reads of the whole placement.
 async fn erase(
     runtime: EntityRuntime,
     address: EntityAddress,
-    is_direct: bool,
+    owned_at: Option<Revision>,
 ) -> Result<bool, Error> {
-    let count = if is_direct {
-        Box::pin(runtime.repair_at_owner(&address, EntityRepair::Erase)).await?
+    let count = if let Some(revision) = owned_at {
+        Box::pin(runtime.repair_at_owner(&address, EntityRepair::Erase, revision)).await?
     } else {
         Box::pin(runtime.repair(&address, EntityRepair::Erase)).await?
     };

@@ -118,6 +118,8 @@ pub(crate) struct Shared {
     pub(crate) projection_problems: Mutex<BTreeMap<String, String>>,
     /// Projections that this node runs and that need a rebuild, by the same text.
     pub(crate) diverged_projections: Mutex<BTreeMap<String, CopyDivergence>>,
+    /// Setting with which the store can lose commits, as of the host's last check.
+    pub(crate) store_hazard: Mutex<Option<String>>,
     pub(crate) trials: Arc<StateTrials>,
     /// Set in a simulated cluster, whose hosts check their invariants.
     #[cfg(any(test, feature = "harness"))]
@@ -191,6 +193,14 @@ pub trait EntityRuntimeInternals {
     #[must_use]
     fn diverged_projections(&self) -> Vec<String>;
 
+    /// Returns the setting with which the store of this host can lose commits.
+    #[must_use]
+    fn store_hazard(&self) -> Option<String>;
+
+    /// Returns true if this node hosts a kind, and all hosts of it that stay have the same version of the program.
+    #[must_use]
+    fn has_only_own_version(&self, kind: &str) -> bool;
+
     /// Returns a number that changes after each change of the queues that this node owns.
     #[must_use]
     fn queues_version(&self) -> u64;
@@ -231,6 +241,7 @@ impl EntityRuntimeInternals for EntityRuntime {
             condition: Mutex::default(),
             projection_problems: Mutex::default(),
             diverged_projections: Mutex::default(),
+            store_hazard: Mutex::default(),
             trials: Arc::default(),
             #[cfg(any(test, feature = "harness"))]
             violation: Mutex::default(),
@@ -315,6 +326,17 @@ impl EntityRuntimeInternals for EntityRuntime {
     fn diverged_projections(&self) -> Vec<String> {
         let diverged = self.0.diverged_projections.lock();
         diverged.iter().map(|(projection, cause)| format!("{projection} {cause}")).collect()
+    }
+
+    fn store_hazard(&self) -> Option<String> {
+        self.0.store_hazard.lock().clone()
+    }
+
+    fn has_only_own_version(&self, kind: &str) -> bool {
+        let Ok(table) = self.0.directory.view() else { return false };
+        let Some(kind) = table.kinds.get(kind) else { return false };
+        let Some(own) = kind.hosts.get(&self.0.parts.node) else { return false };
+        kind.staying().all(|(_, host)| host.offer.version == own.offer.version)
     }
 
     fn queue_writes(&self) -> u64 {

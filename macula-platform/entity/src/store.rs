@@ -66,6 +66,11 @@ pub trait EntityStore: Debug + Send + Sync {
         false
     }
 
+    /// Returns a setting with which the store works, but can lose commits. The result is that of the last [`id`](Self::id).
+    fn hazard(&self) -> Option<String> {
+        None
+    }
+
     /// Returns the further operations of a store that other clusters can reach. Such a store remembers its cluster.
     fn shared(&self) -> Option<&dyn SharedEntityStore> {
         None

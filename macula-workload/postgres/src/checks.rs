@@ -11,13 +11,16 @@ use crate::connection::{DatabaseConnection, check_primary, column};
 use crate::error::Error;
 use crate::layout::TableLayout;
 use crate::pool::DatabasePool;
-use crate::rules::{SERVER_RULES, TABLE_RULES, check_rule};
+use crate::rules::{SERVER_RULES, TABLE_RULES, UNLOGGED_TABLE, WITHOUT_FSYNC, check_rule};
 use crate::vacuum::vacuum_findings;
 
 const SERVER: &str = "
     SELECT pg_is_in_recovery(), current_setting('transaction_read_only')::bool, current_setting('synchronous_commit') = 'off',
         to_regclass('macula_entity_store') IS NOT NULL,
-        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('macula_entity_store') AND attname = 'epoch')";
+        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('macula_entity_store') AND attname = 'epoch'),
+        NOT current_setting('fsync')::bool,
+        EXISTS (SELECT FROM pg_class WHERE relpersistence = 'u'
+            AND oid IN (to_regclass('macula_entity_rows'), to_regclass('macula_entity_fences'), to_regclass('macula_entity_store')))";
 
 /// Returns a row for each object on which the role lacks a right. `$1` is true for distributed tables, whose last epoch is in the
 /// row of the store. The statement waits for no lock.
@@ -33,10 +36,16 @@ const MISSING_RIGHTS: &str = "
         ELSE has_any_column_privilege(name, privilege) END
     GROUP BY name ORDER BY name";
 
-/// Checks that the database takes and keeps the commits of this role. Returns the layout of its tables, if it has them.
-pub(crate) async fn check_usable(
-    connection: &DatabaseConnection,
-) -> Result<Option<TableLayout>, Error> {
+/// Database that has passed its check.
+pub(crate) struct UsableDatabase {
+    /// `None` if the database has no tables.
+    pub(crate) layout: Option<TableLayout>,
+    /// Setting with which the server can lose commits. Earlier releases have accepted it, so it fails no check.
+    pub(crate) hazard: Option<&'static str>,
+}
+
+/// Checks that the database takes and keeps the commits of this role.
+pub(crate) async fn check_usable(connection: &DatabaseConnection) -> Result<UsableDatabase, Error> {
     let server = connection.query(SERVER, &[]).await?;
     check_primary(server.first())?;
 
@@ -52,13 +61,25 @@ pub(crate) async fn check_usable(
     if is_distributed || (layout.is_none() && citus::has_citus(connection).await?) {
         citus::check_coordinator(connection).await?;
     }
+
+    let usable = UsableDatabase { layout, hazard: hazard_of(server.first())? };
     if layout.is_none() {
-        return Ok(None);
+        return Ok(usable);
     }
 
     let missing = connection.query(MISSING_RIGHTS, &[(&is_distributed, Type::BOOL)]).await?;
     let missing = missing.iter().map(|row| row.try_get(0)).collect::<Result<Vec<&str>, _>>()?;
-    if missing.is_empty() { Ok(layout) } else { Err(Error::Unusable(missing.join("; "))) }
+    if missing.is_empty() { Ok(usable) } else { Err(Error::Unusable(missing.join("; "))) }
+}
+
+/// Reads the result of [`SERVER`].
+fn hazard_of(server: Option<&Row>) -> Result<Option<&'static str>, Error> {
+    let lacks_fsync: bool = column(server, 5)?;
+    if lacks_fsync {
+        return Ok(Some(WITHOUT_FSYNC));
+    }
+    let has_unlogged_table: bool = column(server, 6)?;
+    Ok(has_unlogged_table.then_some(UNLOGGED_TABLE))
 }
 
 /// Reads the result of [`SERVER`].

@@ -38,6 +38,8 @@ pub(crate) struct DatabasePool {
     pub(crate) schema: OnceLock<String>,
     /// True if the last check has found tables that Citus distributes.
     pub(crate) is_distributed: AtomicBool,
+    /// Setting with which the server can lose commits, as of the last check.
+    pub(crate) hazard: Mutex<Option<&'static str>>,
     pub(crate) ranges: RangeReader,
     pub(crate) tuner: TableTuner,
     timeout: Duration,
@@ -145,6 +147,7 @@ impl DatabasePool {
             dialer: Arc::new(dialer.into()),
             schema: OnceLock::new(),
             is_distributed: AtomicBool::new(false),
+            hazard: None.into(),
             ranges: RangeReader::default(),
             tuner: TableTuner::default(),
             timeout,

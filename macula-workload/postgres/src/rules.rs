@@ -5,6 +5,11 @@ use macula_platform_entity::StoreFinding;
 use crate::connection::{DatabaseConnection, column};
 use crate::error::Error;
 
+/// Problems that the checks of each host report too.
+pub(crate) const WITHOUT_FSYNC: &str = "with `fsync = off`, a loss of power loses commits";
+pub(crate) const UNLOGGED_TABLE: &str =
+    "a table of the entities is unlogged, so a crash empties it";
+
 /// Problem that a condition in SQL finds.
 pub(crate) struct DatabaseRule {
     pub(crate) condition: &'static str,
@@ -18,7 +23,7 @@ pub(crate) const SERVER_RULES: [DatabaseRule; 5] = [
     DatabaseRule {
         condition: "SELECT NOT current_setting('fsync')::bool",
         is_error: true,
-        found: "with `fsync = off`, a loss of power loses commits",
+        found: WITHOUT_FSYNC,
         advice: "set `fsync = on`",
     },
     DatabaseRule {
@@ -60,7 +65,7 @@ pub(crate) const TABLE_RULES: [DatabaseRule; 3] = [
     DatabaseRule {
         condition: "SELECT EXISTS (SELECT FROM pg_class WHERE relname LIKE 'macula_entity_%' AND relpersistence = 'u' AND pg_table_is_visible(oid))",
         is_error: true,
-        found: "a table of the entities is unlogged, so a crash empties it",
+        found: UNLOGGED_TABLE,
         advice: "run `ALTER TABLE … SET LOGGED`",
     },
     DatabaseRule {

@@ -18,7 +18,7 @@ use macula_platform_entity::{
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::checks::{check_usable, diagnose};
+use crate::checks::{UsableDatabase, check_usable, diagnose};
 use crate::citus;
 use crate::connection::{DatabaseConnection, SqlValues, column};
 use crate::dialer::PrimaryDialer;
@@ -136,9 +136,10 @@ impl PostgresStore {
         })
     }
 
-    /// Checks the database, and remembers the layout of its tables.
+    /// Checks the database, and remembers its hazard and the layout of its tables.
     async fn check(&self, connection: &DatabaseConnection) -> Result<Option<TableLayout>, Error> {
-        let layout = check_usable(connection).await?;
+        let UsableDatabase { layout, hazard } = check_usable(connection).await?;
+        *self.0.hazard.lock() = hazard;
         if let Some(layout) = layout {
             self.0.is_distributed.store(layout == TableLayout::Distributed, Ordering::Relaxed);
         }
@@ -279,6 +280,10 @@ impl EntityStore for PostgresStore {
 
     fn is_partitioned(&self) -> bool {
         self.0.is_distributed.load(Ordering::Relaxed)
+    }
+
+    fn hazard(&self) -> Option<String> {
+        self.0.hazard.lock().map(str::to_owned)
     }
 
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {

@@ -74,6 +74,8 @@ impl StoreCheck {
             sampled.insert(Arc::clone(kind), self.sample(&*store, kind, hosted).await?);
         }
 
+        self.note_hazard(store.hazard());
+
         let is_partitioned = store.is_partitioned();
         let earlier = self.store.lock().replace(store);
         // A host begins without partitions, so the checks of the usual stores need not wake it.
@@ -81,6 +83,16 @@ impl StoreCheck {
             self.inbox.push_unbounded(Input::Host(host::Input::Partitioned(is_partitioned)));
         }
         Ok(sampled)
+    }
+
+    fn note_hazard(&self, hazard: Option<String>) {
+        let mut noted = self.runtime.0.store_hazard.lock();
+        if let Some(why) = &hazard
+            && *noted != hazard
+        {
+            tracing::warn!(%why, "the entity store can lose acknowledged commits: run `macula doctor`");
+        }
+        *noted = hazard;
     }
 
     /// Tells the placement when a store that has worked responds to nothing. A store that is only busy still responds.

@@ -217,6 +217,10 @@ impl EntityStore for ClaimedStore {
         self.store.is_partitioned()
     }
 
+    fn hazard(&self) -> Option<String> {
+        self.store.hazard()
+    }
+
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
         self.store.commit(commit)
     }

@@ -163,9 +163,12 @@ fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding
         projections.map(|reason| NodeFinding::new(FindingKind::ProjectionFailing, reason));
     let diverged = entities.diverged_projections().into_iter();
     let diverged = diverged.map(|reason| NodeFinding::new(FindingKind::ProjectionDiverged, reason));
+    let hazard = entities.store_hazard();
+    let hazard = hazard.map(|reason| NodeFinding::new(FindingKind::EntityStoreUnsafe, reason));
     failing
         .into_iter()
         .chain(store)
+        .chain(hazard)
         .chain(obstacles)
         .chain(labels)
         .chain(projections)

@@ -204,6 +204,8 @@ kinds! {
         ProjectionFailing = "projection_failing", "entities", "repair the target of the projection, or deploy a handler that takes the named entity; the projection then catches up by itself";
         /// The copy of a projection that the node runs may differ from the store, after a restore or a retirement.
         ProjectionDiverged = "projection_diverged", "entities", "raise its `projection_version`, and deploy; at the end of that rebuild, the log says which entities to remove from the copy";
+        /// The database of the node's entities has a setting with which it can lose acknowledged commits.
+        EntityStoreUnsafe = "entity_store_unsafe", "entities", "change that setting of the database; `macula doctor` says how";
     }
 }
 

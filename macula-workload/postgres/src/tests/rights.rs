@@ -59,6 +59,24 @@ async fn checks_name_missing_rights_and_settings_that_lose_commits() {
 
 #[needs(slow_tier, postgres)]
 #[tokio::test]
+async fn check_of_a_host_passes_with_a_setting_that_loses_commits_and_names_it() {
+    let server = PostgresServer::start(None).unwrap();
+    let folder = TestFolder::new();
+    let store = folder.open(&url_of(&[server.port()]));
+    let hazard = async || store.id().await.map(|_| store.hazard());
+    assert_eq!(until_ok(hazard).await, None);
+
+    server.set("fsync", "off").unwrap();
+    until_says("Ok(Some(\"with `fsync = off`", hazard).await;
+    server.set("fsync", "on").unwrap();
+    until_says("Ok(None)", hazard).await;
+
+    server.sql("ALTER TABLE macula_entity_rows SET UNLOGGED").unwrap();
+    assert_contains(until_ok(hazard).await.unwrap(), "unlogged");
+}
+
+#[needs(slow_tier, postgres)]
+#[tokio::test]
 async fn changed_password_is_read_again_and_another_database_is_not() {
     let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());
     server

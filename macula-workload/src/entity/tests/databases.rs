@@ -10,9 +10,10 @@ use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{sleep, timeout};
 
 use crate::entity::{EntityContext, EntityLog, Error};
+use crate::health::FindingKind;
 use crate::job::{Finished, Job, JobError, Queue};
 use crate::test::{CitusCluster, PostgresServer};
-use crate::tests::assert_contains;
+use crate::tests::{assert_contains, until};
 use crate::{Config, Node, Result, entity};
 
 /// Time limit of calls, for a machine that runs many tests at once.
@@ -204,4 +205,26 @@ async fn citus_takes_the_entities_of_a_plain_database_and_returns_them() {
 #[tokio::test(flavor = "multi_thread")]
 async fn entities_are_copied_between_two_databases() {
     check_copy(PostgresServer::start(None).unwrap(), &PostgresServer::start(None).unwrap()).await;
+}
+
+#[needs(slow_tier, postgres)]
+#[tokio::test(flavor = "multi_thread")]
+async fn database_without_fsync_works_and_is_a_warning() {
+    let server = PostgresServer::start(None).unwrap();
+    server.set("fsync", "off").unwrap();
+    let mut config = Config::default();
+    config.entities.postgres_url_file = Some(server.url_file().unwrap());
+    let node = start(config).await;
+    node.entity::<Relay>("a").call(&RelayNumbers).timeout(PATIENCE).await.unwrap();
+
+    let warning = async || {
+        let health = node.health().await;
+        health.warnings().find(|it| it.kind == FindingKind::EntityStoreUnsafe).cloned()
+    };
+    until(async || warning().await.is_some()).await;
+    assert_contains(warning().await.unwrap(), "`fsync = off`");
+
+    server.set("fsync", "on").unwrap();
+    until(async || warning().await.is_none()).await;
+    node.shutdown().await.unwrap();
 }

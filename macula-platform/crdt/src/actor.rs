@@ -169,6 +169,12 @@ async fn send_frames(
 
 async fn send_frame(store: BucketStore, call: Arc<dyn RequestClient>, frame: BucketFrame) {
     let BucketFrame { to, bucket, frame } = frame;
+    // The rules may have changed since the last frame of that node was checked. The result equals a refusal by that node.
+    if !store.own_rights().may_send(to, &bucket) {
+        store.on_declined(to, &bucket);
+        return;
+    }
+
     match call.call(to, request(&bucket, &frame), TIMEOUT).await {
         Ok(response) if response.first() == Some(&NOT_HELD) => {
             store.receive(to, &bucket, Replica::not_member_frame());

@@ -2,6 +2,7 @@
 
 use std::sync::OnceLock;
 
+use macula_core::identity::NodeId;
 use macula_core::network::{Caller, OPERATOR, PartPath, ReservedOperation};
 
 use super::error::Error;
@@ -25,11 +26,15 @@ pub(super) fn may_evict(caller: &Caller) -> bool {
     caller.may(eviction(false))
 }
 
-/// Rights of this node itself. Until they are connected, it may do everything.
+/// Function that returns true if the access rules deny another node a bucket.
+type IsDenied = dyn Fn(NodeId, &str) -> bool + Send + Sync;
+
+/// Rights of this node itself, including to whom it may send. Until they are connected, it may do everything.
 #[derive(Default)]
 pub(super) struct OwnRights {
     caller: OnceLock<Caller>,
     votes: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
+    is_denied: OnceLock<Box<IsDenied>>,
 }
 
 impl OwnRights {
@@ -41,6 +46,15 @@ impl OwnRights {
     /// Sets how to find out whether this node votes. Only the first call has an effect.
     pub(super) fn set_votes(&self, votes: impl Fn() -> bool + Send + Sync + 'static) {
         drop(self.votes.set(Box::new(votes)));
+    }
+
+    /// Sets how to find out whether another node is denied a bucket. Only the first call has an effect.
+    pub(super) fn set_denials(&self, is_denied: Box<IsDenied>) {
+        drop(self.is_denied.set(is_denied));
+    }
+
+    pub(super) fn may_send(&self, to: NodeId, bucket: &str) -> bool {
+        self.is_denied.get().is_none_or(|is_denied| !is_denied(to, bucket))
     }
 
     pub(super) fn check_bucket(&self, bucket: &str) -> Result<(), Error> {

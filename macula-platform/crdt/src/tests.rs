@@ -3,6 +3,7 @@
 mod audited;
 mod buckets;
 mod clients;
+mod denials;
 mod deploys;
 mod values;
 

@@ -50,6 +50,11 @@ impl Replicator {
         self.crdts.0.own_rights().set_votes(votes);
     }
 
+    /// Sets how to find out whether the access rules deny another node a bucket. That node gets no frame of the bucket.
+    pub fn set_denials(&self, is_denied: impl Fn(NodeId, &str) -> bool + Send + Sync + 'static) {
+        self.crdts.0.own_rights().set_denials(Box::new(is_denied));
+    }
+
     /// Stores the members of the node's buckets in a file, and reads those of the last run from it. Call this
     /// before the start. The node then holds these buckets again, and counts their members for levels.
     pub fn remember_members_in(&self, path: PathBuf) {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use macula_core::counters::Counters;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
+use macula_core::network::PartPath;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{
     Backoff, ChildSpec, ChildSpecInternals as _, Supervisor, SupervisorHandle,
@@ -115,6 +116,10 @@ pub(super) fn tree(
     };
     let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
+    let access = mesh.access().clone();
+    platform.types.set_denials(move |node, bucket| {
+        access.denies_part(node, CRDT, PartPath::One(bucket.as_bytes()))
+    });
 
     let entities =
         entities::runtime(&config.entities, mesh, &platform.consensus.kv, rng.next_u64())?;

@@ -71,8 +71,8 @@ impl Authorizer {
 
     /// Replaces the rules. The audit has an entry if the rules differ.
     ///
-    /// Subscriptions and streams of other nodes, and streams of the admin interfaces, end if the new rules deny them. A call
-    /// that has begun runs to its end.
+    /// Subscriptions and streams of other nodes, and streams of the admin interfaces, end if the new rules deny them. A denied
+    /// subscription of this node gets no further message. A call that has begun runs to its end.
     pub fn replace(&self, rules: RuleSet) {
         let rules = Arc::new(rules);
         self.0.part_patterns.store(Arc::new(rules.part_patterns()));

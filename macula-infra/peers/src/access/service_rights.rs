@@ -153,6 +153,31 @@ impl CallerRights for ServiceRights {
 }
 
 impl Authorizer {
+    /// Returns true if the rules deny a peer a service, or a part of it. Denials are not audited.
+    ///
+    /// Nothing is denied to a node whose roles are unknown, because a node proves its roles only when it is contacted.
+    #[doc(hidden)]
+    pub fn denies_part(&self, node: NodeId, service: &str, path: PartPath<'_>) -> bool {
+        let rules = self.rules();
+        if rules.allows_all() {
+            return false;
+        }
+        let Some(roles) = self.roles_of(node) else { return false };
+
+        let resource = ProtectedResource::Path(service);
+        if rules.decide(Some(node), &roles, Action::Call, resource).is_err() {
+            return true;
+        }
+        if !self.names_part_of(resource) {
+            return false;
+        }
+
+        let service = service.replace('/', ".");
+        let name = format!("{service}.{}", path.dotted());
+        let matches = |rule: &PermissionRule| rule.matches_path(&service, path, &name);
+        rules.decide_among(Some(node), &roles, matches).is_err()
+    }
+
     /// Returns why a node with these roles may not do a reserved operation, or `None` if it may.
     pub(super) fn denial_of(
         &self,

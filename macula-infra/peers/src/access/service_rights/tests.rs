@@ -269,3 +269,22 @@ fn rule_with_slashes_names_a_part() {
         assert!(kv.check_path(PartPath::One(b"shop/name")).is_ok(), "{name}");
     }
 }
+
+#[test]
+fn part_is_denied_with_its_service_or_by_its_own_rule_without_an_audit_entry() {
+    let denies = |name: &str, bucket: &str| {
+        let rules = vec![rule(RuleEffect::Deny, &["guest"], &[name])];
+        let access = access(true, &["guest"], RuleSet { rules, ..RuleSet::default() });
+        let path = PartPath::One(bucket.as_bytes());
+        let is_denied = access.denies_part(access.node(), "macula/crdt", path);
+
+        let unknown = Keypair::from_seed([2; 32]).node_id();
+        assert!(!access.denies_part(unknown, "macula/crdt", path));
+        assert!(access.audit().recent().is_empty());
+        is_denied
+    };
+    assert!(denies("macula.crdt", "carts"));
+    assert!(denies("macula.crdt.carts", "carts"));
+    assert!(!denies("macula.crdt.carts", "lobby"));
+    assert!(!denies("macula.kv", "carts"));
+}

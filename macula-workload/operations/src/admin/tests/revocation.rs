@@ -76,3 +76,32 @@ fn stream_with_all_rights_ends_when_the_rules_deny_it_to_the_node() -> test::Res
         Ok(())
     })
 }
+
+#[test]
+fn replica_gets_no_change_of_a_bucket_that_the_rules_deny_it() -> test::Result {
+    LocalMesh::simulated(2).run(async |mesh| {
+        let owner = mesh.node(0);
+        let reader = mesh.node(1);
+        let has = async |key: &str, element: u64| {
+            reader.crdt().or_set::<u64>(key).contains(&element).await
+        };
+        for key in ["secret/players", "lobby/players"] {
+            owner.crdt().or_set::<u64>(key).insert(&1).await?;
+            mesh.until(async || has(key, 1).await == Ok(true), |has| *has).await?;
+        }
+
+        let rule = PermissionRule {
+            effect: RuleEffect::Deny,
+            nodes: vec![reader.id()],
+            names: vec![Pattern::for_rule("macula.crdt.secret").unwrap()],
+            ..PermissionRule::default()
+        };
+        owner.mesh().access().replace(RuleSet { rules: vec![rule], ..RuleSet::default() });
+        for key in ["secret/players", "lobby/players"] {
+            owner.crdt().or_set::<u64>(key).insert(&2).await?;
+        }
+        mesh.until(async || has("lobby/players", 2).await == Ok(true), |has| *has).await?;
+        assert_eq!(has("secret/players", 2).await, Ok(false));
+        Ok(())
+    })
+}

@@ -192,7 +192,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn registers_survive_supervisor_restart() {
         let (root, platform) = start().await;
-        platform.registers.put("kept", &1).await.unwrap();
+        platform.registers.insert("kept", &1).await.unwrap();
         let mut events = root.events();
         platform.replicator.cell().unwrap().kill();
         while !events.recv().await.unwrap().path.as_str().ends_with("registers") {}
@@ -216,7 +216,7 @@ mod tests {
                 let mut acknowledged = Vec::new();
                 for n in 0..200_u32 {
                     let key = format!("key/{n:03}");
-                    if let Ok(stamp) = registers.put(key.as_str(), &n).await {
+                    if let Ok(stamp) = registers.insert(key.as_str(), &n).await {
                         acknowledged.push((key, n, stamp));
                     }
                     tokio::task::yield_now().await;

@@ -1,11 +1,15 @@
-//! Methods that only programs of release 0.1.0 need.
+//! Methods that only programs of earlier releases need.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::hlc::ReplicaTimestamp;
+use macula_core::wire::encode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::proto::UpdateOutcome;
+use crate::registers::{self, Registers};
 use crate::types::{GSet, LwwElementSet, OrSet, PnCounter};
 use crate::{ConsistencyLevel, Crdt, Crdts, ReplicatedKey};
 
@@ -54,6 +58,24 @@ impl<T: Serialize + DeserializeOwned> ReplicatedKey<GSet, T> {
 impl ReplicatedKey<PnCounter, ()> {
     macula_core::renamed! {
         async fn count(&self, by: i64) -> Result<UpdateOutcome, crate::Error> = increment;
+    }
+}
+
+impl Registers {
+    /// Writes a value without the check that its type can read it, which a borrowed type does not allow.
+    #[doc(hidden)]
+    #[deprecated(note = "use `insert`: `put` also stores a value that its type cannot read back")]
+    pub async fn put<T: Serialize + Sync + ?Sized>(
+        &self,
+        key: impl Into<Arc<str>>,
+        value: &T,
+    ) -> Result<ReplicaTimestamp, registers::Error> {
+        let key = key.into();
+        let bytes = encode(value).map_err(|error| registers::Error::Encode {
+            key: Arc::clone(&key),
+            why: error.to_string(),
+        })?;
+        self.write(key, &*bytes).await
     }
 }
 

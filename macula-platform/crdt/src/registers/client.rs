@@ -5,7 +5,7 @@ use std::sync::Arc;
 use macula_core::hlc::ReplicaTimestamp;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{ChildSpec, Handle};
-use macula_core::wire::{decode, encode, encode_over};
+use macula_core::wire::{decode, encode_over, encode_readable};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -91,19 +91,20 @@ impl Registers {
     ///
     /// # Errors
     ///
-    /// [`Error::Encode`] if it cannot be encoded, and as [`write`](Self::write).
-    pub async fn put<T: Serialize + Sync + ?Sized>(
+    /// [`Error::Encode`] if the value cannot be encoded, or if `T` cannot read it back. Otherwise as [`write`](Self::write).
+    #[doc(alias = "put")]
+    pub async fn insert<T: Serialize + DeserializeOwned + Sync>(
         &self,
         key: impl Into<Arc<str>>,
         value: &T,
     ) -> Result<ReplicaTimestamp, Error> {
         let key = key.into();
-        let bytes = encode(value)
+        let bytes = encode_readable(value)
             .map_err(|error| Error::Encode { key: Arc::clone(&key), why: error.to_string() })?;
         self.write(key, &*bytes).await
     }
 
-    /// Reads a value that [`put`](Self::put) wrote.
+    /// Reads a value that [`insert`](Self::insert) wrote.
     ///
     /// # Errors
     ///
@@ -124,7 +125,7 @@ impl Registers {
     ///
     /// # Errors
     ///
-    /// As [`get`](Self::get) and [`put`](Self::put).
+    /// As [`get`](Self::get) and [`insert`](Self::insert).
     pub async fn update<T: Serialize + DeserializeOwned>(
         &self,
         key: impl Into<Arc<str>>,

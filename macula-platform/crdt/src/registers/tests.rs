@@ -60,7 +60,7 @@ async fn registers_roundtrip_values_of_any_type_and_report_type_mismatch() {
     let alone = Shared::alone().await;
     let registers = &alone.registers;
     let profile = || Profile { name: "ada".into(), scores: BTreeMap::from([("chess".into(), 3)]) };
-    let stamp = registers.put("profile", &profile()).await.unwrap();
+    let stamp = registers.insert("profile", &profile()).await.unwrap();
     assert_eq!(registers.get::<Profile>("profile").await.unwrap(), Some(profile()));
     assert_eq!(registers.read("profile").await.unwrap().unwrap().stamp, stamp);
     assert_eq!(registers.get::<Profile>("nobody").await.unwrap(), None);
@@ -81,20 +81,20 @@ async fn registers_roundtrip_values_of_any_type_and_report_type_mismatch() {
 async fn rejected_write_changes_no_register() {
     let alone = Shared::alone().await;
     let registers = &alone.registers;
-    registers.put("kept", &1).await.unwrap();
-    let refused = registers.put("", &1).await.unwrap_err();
+    registers.insert("kept", &1).await.unwrap();
+    let refused = registers.insert("", &1).await.unwrap_err();
     assert_eq!(
         (refused.to_string().as_str(), refused),
         ("the key is empty", Error::Refused(UpdateRefused::KeyEmpty))
     );
     // The lengths exclude the name of the bucket, which callers do not pass.
-    let refused = registers.put("k".repeat(600), &1).await.unwrap_err();
+    let refused = registers.insert("k".repeat(600), &1).await.unwrap_err();
     assert_eq!(refused, Error::Refused(UpdateRefused::KeyTooLong { len: 600, len_max: 502 }));
     let refused = registers.write("kept", vec![0; 1 << 20]).await.unwrap_err();
     assert!(matches!(refused, Error::Refused(UpdateRefused::ValueTooLong { .. })), "{refused}");
     // The key is in use for another type.
     alone.node.crdts.counter("registers/sum").increment(1).await.unwrap();
-    let refused = registers.put("sum", &1).await.unwrap_err();
+    let refused = registers.insert("sum", &1).await.unwrap_err();
     assert!(matches!(refused, Error::Refused(UpdateRefused::OtherKind { .. })), "{refused}");
     assert_eq!(registers.keys("").await.unwrap().len(), 2);
     assert_eq!(registers.get::<u32>("kept").await.unwrap(), Some(1));
@@ -105,9 +105,9 @@ async fn rejected_write_changes_no_register() {
 async fn registers_list_keys_in_order() {
     let alone = Shared::alone().await;
     for n in (0..10).rev() {
-        alone.registers.put(format!("n/{n}"), &n).await.unwrap();
+        alone.registers.insert(format!("n/{n}"), &n).await.unwrap();
     }
-    alone.registers.put("other", &0).await.unwrap();
+    alone.registers.insert("other", &0).await.unwrap();
     let keys = alone.registers.keys("n/").await.unwrap();
     let expected: Vec<String> = (0..10).map(|n| format!("n/{n}")).collect();
     assert!(keys.iter().map(|key| &**key).eq(expected.iter().map(String::as_str)), "{keys:?}");
@@ -195,7 +195,7 @@ async fn subscriber_receives_losing_value_after_winner_is_removed() {
     ];
     let [one, two, three] = &nodes;
     for node in &nodes {
-        node.registers.put("met", &node.registers.keys("").await.unwrap().len()).await.unwrap();
+        node.registers.insert("met", &node.registers.keys("").await.unwrap().len()).await.unwrap();
     }
     until(async || {
         let stats = three.registers.stats().await.unwrap();
@@ -302,7 +302,7 @@ async fn durable_registers_survive_restart() {
     let before = Shared::start(&mut mesh, 1, durable()).await;
     let writes = (0..20_u32).map(|n| {
         let registers = before.registers.clone();
-        async move { registers.put("n", &n).await.unwrap() }
+        async move { registers.insert("n", &n).await.unwrap() }
     });
     // Writes are applied in the order of the requests, though each waits for the disk.
     let stamps = futures_util::future::join_all(writes).await;
@@ -318,10 +318,10 @@ async fn registers_report_unavailable_bucket_without_actor_failure() {
     let settings = ReplicationConfig { buckets_max: 1, ..settings() };
     let alone = Shared::start(&mut Mesh::default(), 1, settings).await;
     alone.node.crdts.open("other").await.unwrap();
-    let told = alone.registers.put("a", &1).await.unwrap_err();
+    let told = alone.registers.insert("a", &1).await.unwrap_err();
     assert!(matches!(told, Error::Types(Types::BucketsMax { .. })), "{told}");
     alone.node.crdts.leave_bucket("other", ConsistencyLevel::Local, SECOND).await.unwrap();
-    alone.registers.put("a", &1).await.unwrap();
+    alone.registers.insert("a", &1).await.unwrap();
     assert_eq!(alone.registers.handle().incarnation(), 1);
     alone.stop().await;
 }
@@ -343,7 +343,7 @@ async fn register_update_keeps_fields_that_its_type_does_not_know() {
     }
     let alone = Shared::alone().await;
     let profile = |name: &str| Profile { name: name.into(), scores: [("chess".into(), 3)].into() };
-    alone.registers.put("profile", &profile("ada")).await.unwrap();
+    alone.registers.insert("profile", &profile("ada")).await.unwrap();
     alone.registers.update("profile", |old: &mut Named| old.name = "ben".into()).await.unwrap();
     assert_eq!(alone.registers.get("profile").await.unwrap(), Some(profile("ben")));
     alone.stop().await;
@@ -354,7 +354,7 @@ async fn subscription_stream_skips_keys_of_other_types() {
     let alone = Shared::alone().await;
     let changes = alone.registers.subscribe("").await.unwrap().into_stream();
     alone.node.crdts.counter("registers/sum").increment(1).await.unwrap();
-    alone.registers.put("a", &1).await.unwrap();
+    alone.registers.insert("a", &1).await.unwrap();
     alone.node.crdts.leave_bucket(super::BUCKET, ConsistencyLevel::Local, SECOND).await.unwrap();
     let events: Vec<_> = futures_util::StreamExt::collect(changes).await;
     assert_eq!(events.iter().map(|event| &*event.change.key).collect::<Vec<_>>(), ["a"]);
@@ -373,4 +373,30 @@ async fn register_request_is_refused_when_too_many_wait() {
     let (first, ..) = futures_util::future::select_all(reads).await;
     let busy = Types::Failed(crate::UpdateFailure::Busy { waits_max: PENDING_MAX });
     assert_eq!(first, Err(busy.into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn register_takes_no_value_that_its_type_cannot_read() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "type")]
+    enum Event {
+        Paid { cents: u128 },
+        Seen { at: std::net::IpAddr },
+    }
+    let alone = Shared::alone().await;
+    let registers = &alone.registers;
+    let seen = Event::Seen { at: [192, 0, 2, 1].into() };
+    registers.insert("last", &seen).await.unwrap();
+
+    let refused = registers.insert("last", &Event::Paid { cents: 7 }).await;
+    assert!(matches!(refused, Err(Error::Encode { .. })), "{refused:?}");
+    assert_eq!(registers.get("last").await, Ok(Some(seen)));
+}
+
+#[tokio::test(start_paused = true)]
+#[expect(deprecated, reason = "the released form takes borrowed values")]
+async fn released_put_writes_borrowed_value() {
+    let alone = Shared::alone().await;
+    alone.registers.put("topic", "weather").await.unwrap();
+    assert_eq!(alone.registers.get("topic").await, Ok(Some("weather".to_owned())));
 }

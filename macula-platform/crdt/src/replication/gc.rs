@@ -31,7 +31,8 @@
 //! A member that was *not* evicted cannot miss more than one collection, because each collection
 //! waits for all members. The exception is a member whose files were restored from a backup. All
 //! members had seen all data of such a copy. So the member retains what it has written since it was
-//! restored, and what it has removed since.
+//! restored, and what it has removed since. The same holds for an evicted node whose epoch had ended
+//! before its eviction, so the record of an eviction has the epoch.
 //!
 //! A group that was never connected to this one has another *lineage*. Neither group ever had what
 //! the other has forgotten, so both are merged as they are.
@@ -48,12 +49,13 @@ use macula_core::settings::ms;
 
 use super::buffer::Buffer;
 use super::consistency::LoadState;
-use super::members::{ALL_BEFORE, known_of_member};
+use super::members::{ALL_BEFORE, known_of_member, was_member_after};
 use super::message::Message;
 use super::replica::{Replica, Timer};
 use crate::bucket::Bucket;
 use crate::codec::count;
 use crate::context::DotSet;
+use crate::dot::Dot;
 use crate::traits::Tidy;
 use epoch::{GcGeneration, GcRound, GroupAncestry};
 use stability::{Stability, SurveyReport, SurveyRound};
@@ -72,8 +74,16 @@ fn retained_part(bucket: &Bucket, node: u64, known: &DotSet) -> (Bucket, DotSet)
     let Some(last) = known.replicas().find(has_marker) else {
         return (bucket.own_part(node, known), DotSet::default());
     };
+
+    // A marker without updates names the incarnation in the member table. If these files know that one, it may have begun
+    // after the restore, and then says nothing about the earlier ones.
+    let has_known_update = known.contains(Dot { replica: last, counter: 1 });
+    let is_in_files = last == bucket.replica() || bucket.context().last(last) > 0;
+    let first_new = if is_in_files && !has_known_update { 0 } else { last.incarnation };
+
     // The present incarnation is a new one in any case, also if the clock was set back.
-    let is_new = |replica: ReplicaId| replica >= last || replica == bucket.replica();
+    let is_new =
+        |replica: ReplicaId| replica.incarnation >= first_new || replica == bucket.replica();
     bucket.new_part(node, |dot| is_new(dot.replica) && !known.contains(dot))
 }
 
@@ -333,18 +343,26 @@ impl Replica {
             return;
         }
 
-        // The known updates of a node that is not in the member table cannot be determined.
-        let known = self.group.members.entry(to).map(|_| {
-            let context = self.bucket.context();
-            let Some(evicted) = self.group.members.known_of(to) else {
-                // The result has a marker that it covers all of the member's incarnations up to the last one named.
-                return known_of_member(context, to);
-            };
-            let mut known = context.of_node(to);
-            known.join(evicted);
-            known
-        });
+        let known = self.known_updates(to, epoch);
         self.send(to, &Message::Resync { collection, known, ancestry });
+    }
+
+    /// Returns the known updates of a node that is in an earlier epoch; `None` if the node is not in the member table.
+    fn known_updates(&self, node: u64, epoch: GcGeneration) -> Option<DotSet> {
+        let context = self.bucket.context();
+        let incarnation = self.group.members.entry(node)?.incarnation().unwrap_or(0);
+        let current = ReplicaId { node, incarnation };
+        let Some(evicted) = self.group.members.known_of(node) else {
+            return Some(known_of_member(context, current));
+        };
+
+        let mut known = context.of_node(node);
+        known.join(evicted);
+        if was_member_after(evicted, epoch.number()) {
+            // The collection that has ended the node's epoch waited for all its updates. The record lacks those that were collected.
+            return Some(known_of_member(&known, current));
+        }
+        Some(known)
     }
 
     /// Handles a collection that another member reports.

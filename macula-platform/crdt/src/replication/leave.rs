@@ -204,7 +204,7 @@ impl Replica {
 
     /// Announces that this node is no longer a member.
     fn announce_leaving(&mut self, now: Instant, level: ConsistencyLevel) {
-        let known = known_of_member(self.bucket.context(), self.node);
+        let known = known_of_member(self.bucket.context(), self.bucket.replica());
         let last = self.buffer.last();
         let members = self.group.members.holders();
         let successors: Vec<u64> = members.filter(|node| self.is_up_to_date(*node, last)).collect();

@@ -12,6 +12,9 @@ use crate::dot::Dot;
 /// this counter.
 pub(super) const ALL_BEFORE: u64 = u64::MAX;
 
+/// Base of the counter of another marker dot, which adds the number of the epoch in which a node was evicted. No update has such a counter.
+const EVICTED_IN: u64 = 1 << 62;
+
 /// Number of nodes that stay in the table after they have left gracefully, although nothing of them is
 /// in the context.
 pub(super) const DEPARTURES_RETAINED: usize = 16;
@@ -21,11 +24,31 @@ const ORDERED_VERSION_MAX: u64 = 1 << 31;
 
 /// Returns the known updates of a member, with a marker that these are all of its incarnations up
 /// to the last one named. Earlier releases treat the marker as an ordinary dot.
-pub(super) fn known_of_member(context: &DotSet, node: u64) -> DotSet {
-    let mut known = context.of_node(node);
-    let last = known.replicas().last().unwrap_or(ReplicaId { node, incarnation: 0 });
+///
+/// If the context has no update of the node, all were collected while it was no member. The marker then names `current`,
+/// the incarnation in the member table.
+pub(super) fn known_of_member(context: &DotSet, current: ReplicaId) -> DotSet {
+    let mut known = context.of_node(current.node);
+    let last = known.replicas().last().unwrap_or(current);
     known.insert(Dot { replica: last, counter: ALL_BEFORE });
     known
+}
+
+/// Returns the known updates of a member that is evicted now, with a marker of the epoch. Earlier releases treat it as an ordinary dot.
+pub(super) fn known_at_eviction(context: &DotSet, current: ReplicaId, epoch: u64) -> DotSet {
+    let mut known = context.of_node(current.node);
+    // No copy of the node's files can be older than the first epoch.
+    if (1..EVICTED_IN).contains(&epoch) {
+        known.insert(Dot { replica: current, counter: EVICTED_IN + epoch });
+    }
+    known
+}
+
+/// Returns true if the known updates of an evicted node show that it was still a member after an epoch had ended.
+pub(super) fn was_member_after(known: &DotSet, epoch: u64) -> bool {
+    let end = EVICTED_IN.saturating_add(epoch);
+    let mut counters = known.replicas().map(|replica| known.last(replica));
+    counters.any(|counter| counter > end && counter != ALL_BEFORE)
 }
 
 /// Membership status of a node.

@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use macula_core::backoff::exponential_delay;
+use macula_core::replica::ReplicaId;
 use macula_core::settings::ms;
 
 use super::api::{MemberEviction, RememberedMembers};
@@ -37,6 +38,7 @@ use super::gc::epoch::GroupAncestry;
 use super::member_reports::share;
 use super::members::{
     BucketMemberEntry, BucketMemberStatus, BucketMemberTable, DEPARTURES_RETAINED,
+    known_at_eviction,
 };
 use super::message::{CrdtHeader, Message};
 use super::peer::{CrdtPeerState, HELLOS_MAX};
@@ -490,7 +492,9 @@ impl Replica {
             self.pending.stale = true;
         }
 
-        let known = self.bucket.context().of_node(node);
+        let Some(incarnation) = self.group.members.incarnation(node) else { return };
+        let current = ReplicaId { node, incarnation };
+        let known = known_at_eviction(self.bucket.context(), current, self.group.epoch.number());
         if node == self.node || !self.group.members.retire(node, known) {
             return;
         }

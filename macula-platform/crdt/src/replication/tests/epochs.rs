@@ -1,11 +1,16 @@
 //! Messages from other epochs, and the data that a replica keeps when it resynchronizes.
 
+use macula_core::replica::ReplicaId;
+
 use super::probe::{COLLECT_MS, NODE, Probe, START, dots, increment, lineage, writer};
 use crate::context::DotSet;
 use crate::replication::ConsistencyLevel;
 use crate::replication::gc::epoch::{GcGeneration, GcRound};
 use crate::replication::members::known_of_member;
 use crate::replication::message::Message;
+
+/// The probed node without an incarnation.
+const UNNAMED: ReplicaId = ReplicaId { node: NODE, incarnation: 0 };
 
 fn collection(before: GcGeneration) -> GcRound {
     GcRound { before, by: 2, departed: Vec::new() }
@@ -75,12 +80,18 @@ fn replica_requests_no_resync_while_it_catches_up_itself() {
 
 #[test]
 fn resync_keeps_only_own_updates_that_others_do_not_know() {
-    let up_to = |incarnation| Some(known_of_member(&dots(NODE, incarnation, 1), NODE));
+    let up_to = |incarnation| Some(known_of_member(&dots(NODE, incarnation, 1), UNNAMED));
+    let in_table = |incarnation| {
+        Some(known_of_member(&DotSet::default(), ReplicaId { node: NODE, incarnation }))
+    };
     for (known, kept) in [
         (Some(dots(NODE, 2, 1)), vec!["1", "3", "current"]),
         (up_to(2), vec!["3", "current"]),
         (up_to(START + 1), vec!["current"]),
         (None, Vec::new()),
+        // The others have no update of the node, and name the incarnation in their table.
+        (in_table(4), vec!["current"]),
+        (in_table(3), vec!["1", "2", "3", "current"]),
     ] {
         let mut probe = Probe::connected(&[2]);
         probe.push(2, increment(&mut writer(2, 1), "foreign"));
@@ -98,7 +109,7 @@ fn removal_before_resync_is_repeated_after_restart_and_next_session() {
     let (mut probe, change) = (Probe::connected(&[2]), increment(&mut writer(2, 1), "a"));
     probe.push(2, change.clone());
     probe.remove("a", ConsistencyLevel::Local);
-    resync(&mut probe, Some(known_of_member(&DotSet::default(), NODE)));
+    resync(&mut probe, Some(known_of_member(&DotSet::default(), UNNAMED)));
     let mut probe = probe.restart();
     probe.header.epoch = probe.replica.group.epoch;
     let session = probe.session_with(2);

@@ -78,7 +78,10 @@ pub(super) fn evicted(version: u64) -> BucketMemberEntry {
 
 /// Returns the row of a node that has left as its second incarnation. The version is its number.
 pub(super) fn left(node: u64) -> (u64, BucketMemberEntry) {
-    let status = BucketMemberStatus::Retired(known_of_member(&dots(node, 2, 1), node));
+    let status = BucketMemberStatus::Retired(known_of_member(
+        &dots(node, 2, 1),
+        ReplicaId { node, incarnation: 2 },
+    ));
     (node, BucketMemberEntry { version: node, status })
 }
 

@@ -7,7 +7,7 @@ use macula_core::sim::{Address, Faults};
 
 use super::world::{Act, Setup, World, config, elements};
 use super::{campaign, catches};
-use crate::replication::{ConsistencyLevel, KeyMutation, ReplicationDefect};
+use crate::replication::{ConsistencyLevel, Event, KeyMutation, ReplicationDefect};
 use crate::types::{OrSet, PnCounter};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -135,6 +135,76 @@ fn restored_member_keeps_removals_when_killed_before_sync() {
     for at in [other, restored] {
         assert_eq!(elements(world.sim.machine(at).unwrap(), "set"), [2], "{at:?}");
     }
+}
+
+/// Adds and removes an element, and restarts the node. So the members collect an incarnation.
+fn collect_once(world: &mut World, at: Address, element: u64) {
+    let epoch = |world: &World| world.sim.machine(at).unwrap().replica.stats().epoch;
+    let before = epoch(world);
+    for _ in 0..2 {
+        restart(world, at);
+        for change in [add(element), remove(element)] {
+            world.write(at, "set", ConsistencyLevel::Local, change).unwrap();
+        }
+        world.run(5 * SECOND);
+    }
+    assert!(epoch(world) > before, "nothing was collected");
+}
+
+/// Returns three members. The last one has a backup with its elements 1 and 2.
+fn with_backup() -> World {
+    let setup = Setup { seed: 1, nodes: 3, config: config(), disk: |_| true, bug: None };
+    let mut world = World::new(setup);
+    world.run(2 * SECOND);
+    for element in [1, 2] {
+        world.write(Address(2), "set", ConsistencyLevel::All, add(element)).unwrap();
+        world.run(SECOND);
+        restart(&mut world, Address(2));
+    }
+    assert!(world.act(Address(2), Act::BackUp));
+    world
+}
+
+fn evict_last(world: &mut World) {
+    world.sim.partition(&[&[Address(2)]]);
+    world.event(Address(0), Event::Retire(3));
+    world.run(5 * SECOND);
+}
+
+/// Restores the last member while it is disconnected, adds the element 100 there, and checks the elements of all.
+fn assert_elements_after_restore(mut world: World, expected: &[u64]) {
+    world.sim.partition(&[&[Address(2)]]);
+    restore(&mut world, Address(2));
+    world.write(Address(2), "set", ConsistencyLevel::Local, add(100)).unwrap();
+    world.run(SECOND);
+    restart(&mut world, Address(2));
+
+    settle(&mut world).unwrap();
+    for host in world.hosts() {
+        assert_eq!(elements(host, "set"), expected);
+    }
+}
+
+#[test]
+fn member_evicted_after_its_backup_resurrects_no_data() {
+    let mut world = with_backup();
+    world.write(Address(0), "set", ConsistencyLevel::All, remove(1)).unwrap();
+    collect_once(&mut world, Address(1), 10);
+    evict_last(&mut world);
+    collect_once(&mut world, Address(1), 11);
+    assert_elements_after_restore(world, &[2, 100]);
+}
+
+#[test]
+fn member_that_has_rejoined_after_its_backup_resurrects_no_data() {
+    let mut world = with_backup();
+    evict_last(&mut world);
+    for element in [1, 2] {
+        world.write(Address(0), "set", ConsistencyLevel::Local, remove(element)).unwrap();
+    }
+    collect_once(&mut world, Address(1), 10);
+    settle(&mut world).unwrap();
+    assert_elements_after_restore(world, &[100]);
 }
 
 /// Restores one or two of five members from earlier copies, three times in a row. Data that most

@@ -15,7 +15,7 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::stopping::{DrainHold, DrainSignal};
 use macula_core::supervision::{Start, Worker};
-use macula_infra_peers::access::{Authorizer, AuthorizerInternals as _};
+use macula_infra_peers::access::AuthorizerInternals as _;
 use macula_infra_peers::actor_inbox::AttachGuard;
 use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
 use macula_infra_transport::contact::Contact;
@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 
 use super::client::{ORPHANS_HOLD, PubSub};
 use super::message::{DeadLetter, DeliveryReport, DropReason, Priority};
-use super::proto::api::{Input, Output, PubSubIdentity, ReceivedJob, UnsentMessage};
+use super::proto::api::{Input, Output, PossibleLoss, PubSubIdentity, ReceivedJob, UnsentMessage};
 use super::proto::event_run::EventRun;
 use super::proto::ids::{FlowId, PublisherIncarnation, SessionId, SubId, Ticket};
 use super::proto::message::{DeliveryFailure, SessionMessage};
@@ -115,7 +115,7 @@ pub fn worker(
         let subscribers = shared.subscribers.lock();
         let mut tasks = JoinSet::new();
         tasks.spawn(follow_drain(shared.host.drain.clone(), inbox.clone()));
-        tasks.spawn(follow_rules(shared.access.clone(), inbox.clone()));
+        tasks.spawn(follow_rules(Arc::clone(&shared), inbox.clone()));
         let (attached, lost) = shared.publishers.restart(|| shared.actor.attach(&inbox));
         // Readers notify the actor only of the first receipt in the queue.
         inbox.push_unbounded(Input::Receipts { queue: shared.receipts.clone() });
@@ -123,6 +123,8 @@ pub fn worker(
             subscriber.register(&shared.actor);
         }
         drop(subscribers);
+        // The rules may have changed while no actor ran.
+        shared.apply_rules();
         for (prefix, depth) in shared.depths() {
             inbox.push_unbounded(Input::Announced { prefix, depth: Some(depth) });
         }
@@ -165,12 +167,13 @@ async fn follow_drain(signal: DrainSignal, inbox: InputQueue<Input>) {
     }
 }
 
-/// Returns a task that notifies the actor of each change of the access rules from now on.
-fn follow_rules(access: Authorizer, inbox: InputQueue<Input>) -> impl Future<Output = ()> {
-    let mut changes = access.rule_changes();
+/// Returns a task that applies each change of the access rules from now on.
+fn follow_rules(shared: Arc<Shared>, inbox: InputQueue<Input>) -> impl Future<Output = ()> {
+    let mut changes = shared.access.rule_changes();
     async move {
         while changes.changed().await.is_ok() {
-            inbox.push_unbounded(rules_changed(&access));
+            shared.apply_rules();
+            inbox.push_unbounded(rules_changed(&shared.access));
         }
     }
 }
@@ -214,6 +217,20 @@ impl TurnGauges {
             senders: ::metrics::gauge!(metrics::SESSIONS, "end" => "publisher"),
             receivers: ::metrics::gauge!(metrics::SESSIONS, "end" => "subscriber"),
         }
+    }
+}
+
+fn warn_of_loss(node: NodeId, loss: PossibleLoss) {
+    let node = node.short();
+    match loss {
+        PossibleLoss::Deletions => tracing::warn!(
+            node,
+            "deleted retained values can return with a node that was away for more deletions than this node remembers: restart that node, or delete the values again. To remember more, raise `kept_topics_max` and `kept_len_max`"
+        ),
+        PossibleLoss::FirstMessages => tracing::warn!(
+            node,
+            "lost a publisher before its first message arrived: subscriptions may have missed messages without a gap notice"
+        ),
     }
 }
 
@@ -421,6 +438,7 @@ impl Effects<PubSubState> for PubSubEffects {
                     None => drop(trees.remove(&id)),
                 }
             }
+            Output::Warning { node, loss } => warn_of_loss(node, loss),
             Output::Misbehaved { peer, reason } => {
                 count_refused("offence");
                 if self.frames.may_log(peer) {

@@ -385,7 +385,7 @@ impl PubSub {
         options: &SubscribeOptions,
         acknowledges: bool,
     ) -> Result<Subscription, SubscribeError> {
-        self.check_subscription(pattern, options)?;
+        Self::check_options(options)?;
 
         let shared = &self.0;
         // The actor handles the earlier messages of this node first, so that the subscription can replay them.
@@ -393,6 +393,9 @@ impl PubSub {
 
         let id = SubId(shared.ids.fetch_add(1, Ordering::Relaxed));
         let mut subscribers = shared.subscribers.lock();
+        // Checked under the lock, so that a change of the rules applies either here or to the inserted subscription.
+        self.authorize(Action::Subscribe, pattern.as_str())
+            .map_err(|reason| SubscribeError::Forbidden(reason.to_string()))?;
         if subscribers.len() >= SUBSCRIPTIONS_MAX {
             return Err(SubscribeError::Full { max: SUBSCRIPTIONS_MAX });
         }
@@ -409,11 +412,7 @@ impl PubSub {
         Ok(Subscription::new(Arc::clone(shared), state))
     }
 
-    fn check_subscription(
-        &self,
-        pattern: &Pattern,
-        options: &SubscribeOptions,
-    ) -> Result<(), SubscribeError> {
+    fn check_options(options: &SubscribeOptions) -> Result<(), SubscribeError> {
         let SubscribeOptions { group, queue_len, queue_bytes, .. } = options;
         if let Some(len) = group.as_ref().map(String::len)
             && !(1..=GROUP_LEN_MAX).contains(&len)
@@ -426,10 +425,7 @@ impl PubSub {
             if is_legal { Ok(()) } else { Err(SubscribeError::Queue { what, found, max }) }
         };
         check_capacity("messages", *queue_len, QUEUE_LEN_MAX)?;
-        check_capacity("bytes", *queue_bytes, QUEUE_BYTES_MAX)?;
-
-        self.authorize(Action::Subscribe, pattern.as_str())
-            .map_err(|reason| SubscribeError::Forbidden(reason.to_string()))
+        check_capacity("bytes", *queue_bytes, QUEUE_BYTES_MAX)
     }
 
     /// Returns the number of subscriptions of this node.

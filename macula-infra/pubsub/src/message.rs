@@ -276,7 +276,8 @@ pub enum Event {
     /// Messages that it does not get.
     Gap(Gap),
     /// Refusal by a node whose access rules forbid this subscription. The subscription gets no
-    /// messages of that node, but still those of others.
+    /// messages of that node, but still those of others. If the node is the subscriber's own, its rules have
+    /// changed, and no message arrives until they allow the subscription again.
     ///
     /// Each refusing node is reported once, and again after a restart of the subscriber's pub/sub.
     /// At most 64 nodes are reported.

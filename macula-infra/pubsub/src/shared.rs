@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Once};
 
 use bytes::Bytes;
@@ -14,11 +14,11 @@ use macula_core::topic::Topic;
 use macula_infra_discovery::registration::{
     ProviderPermit, ProviderQuota, RegisteredNames, RegistrationChange,
 };
-use macula_infra_peers::access::Authorizer;
+use macula_infra_peers::access::{Action, Authorizer, AuthorizerInternals as _, ProtectedResource};
 use macula_infra_peers::actor_inbox::ActorSender;
 use parking_lot::Mutex;
 
-use super::message::DeadLetter;
+use super::message::{DeadLetter, Event};
 use super::metrics;
 use super::proto::api::Input;
 use super::proto::archive::Archive;
@@ -214,6 +214,30 @@ impl Shared {
         }
 
         prefix
+    }
+
+    /// Suspends the subscriptions of this node that the rules deny, and resumes those that they allow again.
+    ///
+    /// No subscription ends, so that the correction of a wrong rule needs no restart of the program.
+    pub(super) fn apply_rules(&self) {
+        for subscriber in self.subscribers.lock().values() {
+            let pattern = &subscriber.pattern;
+            let name = ProtectedResource::Dotted(pattern.as_str());
+            let is_denied = !self.access.allows(self.node, Action::Subscribe, name);
+            if subscriber.is_denied.swap(is_denied, Ordering::Relaxed) == is_denied {
+                continue;
+            }
+            if !is_denied {
+                subscriber.register(&self.actor);
+                continue;
+            }
+
+            self.actor.send_unbounded(Input::Unsubscribe { id: subscriber.id });
+            subscriber.push(vec![Event::Refused { publisher: self.node }.into()]);
+            if let Err(denial) = self.access.authorize_self(Action::Subscribe, name) {
+                tracing::warn!(%pattern, %denial, "subscription gets no messages until the access rules allow it again");
+            }
+        }
     }
 
     /// Ends a subscription.

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use macula_core::clock::{Clock as _, TokioClock};
@@ -77,6 +77,9 @@ pub(super) struct SubscriberState {
     pub(super) is_member: bool,
     /// Set if the reader acknowledges messages. Otherwise a message is acknowledged when it is queued.
     pub(super) acknowledges: AtomicBool,
+    /// Set while the access rules of this node deny the subscription, which the actor then does not know.
+    /// Changed only under the lock of the node's subscriptions.
+    pub(super) is_denied: AtomicBool,
     capacity: SubscriberCapacity,
     /// Request and progress for the next incarnation of the actor.
     spec: Mutex<SubscriptionSpec>,
@@ -122,6 +125,7 @@ impl SubscriberState {
             announced,
             is_member: options.group.is_some(),
             acknowledges: AtomicBool::new(true),
+            is_denied: AtomicBool::new(false),
             capacity,
             spec: Mutex::new(spec),
             queue: Mutex::new(queue),
@@ -130,11 +134,15 @@ impl SubscriberState {
         }
     }
 
-    /// Sends the request and the state of the subscription to the actor.
+    /// Sends the request and the state of the subscription to the actor, unless the rules deny it.
     ///
     /// The queue stays locked meanwhile. Otherwise a reader could free capacity, and notify the actor
     /// before it knows the subscription. That capacity would be lost.
     pub(super) fn register(&self, actor: &ActorSender<Input>) {
+        if self.is_denied.load(Ordering::Relaxed) {
+            return;
+        }
+
         let queue = self.queue.lock();
         let free = self.capacity.saturating_sub(queue.used);
         let spec = Box::new(SubscriptionSpec { free, ..self.spec.lock().clone() });

@@ -1,6 +1,7 @@
 //! The handles and the actor of a single node, on paused time.
 
 mod handlers;
+mod rules;
 mod topics;
 
 use std::sync::Arc;

@@ -242,4 +242,15 @@ pub(crate) enum Output {
     Tree { id: TreeId, topic: Option<Topic> },
     /// Protocol violation by a node, or a node of another realm.
     Misbehaved { peer: NodeId, reason: &'static str },
+    /// Loss of which no subscription can be notified, because its topics are unknown.
+    Warning { node: NodeId, loss: PossibleLoss },
+}
+
+/// Data that may be lost because another node has ended or was away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum PossibleLoss {
+    /// The node returns with retained values, and has missed deletions that this node has forgotten.
+    Deletions,
+    /// The node has asked for subscriptions in order to publish, and has ended before any message has arrived.
+    FirstMessages,
 }

@@ -2,8 +2,8 @@
 //! messages that were published with `keep`.
 //!
 //! The limits are in bytes, for each topic and in total, and the oldest messages are removed first.
-//! The last 4,096 deletions of values are remembered, so that an older value of another node does
-//! not come back.
+//! Deletions of values are remembered, so that an older value of another node does not come back:
+//! the last 4,096 in any case, and earlier ones as long as no message needs their part of the limits.
 //!
 //! Values that the node has adopted from others have half of the limits, in fair shares of the nodes
 //! that sent them. They take only free space, and are removed before any message of the node itself.
@@ -29,11 +29,18 @@ pub use super::config::ArchiveLimits as Limits;
 /// Overhead of a message, in bytes.
 const MESSAGE_LEN: usize = 128;
 
-/// Maximum number of remembered deletions.
-const DELETED_MAX: usize = 4_096;
+/// Number of deletions that are remembered beyond the limits. A replay has at most as many.
+const DELETED_MIN: usize = 4_096;
+
+/// Length that a deletion counts, in bytes.
+const DELETION_LEN: usize = 512;
 
 fn len(stored: &StoredMessage) -> usize {
     stored.payload.len() + MESSAGE_LEN
+}
+
+fn topic_and_version(stored: &Arc<StoredMessage>) -> Option<(Topic, Version)> {
+    stored.version.as_deref().map(|version| (stored.topic.clone(), *version))
 }
 
 #[derive(Debug, Default)]
@@ -62,6 +69,8 @@ pub(crate) struct Archive {
     deleted: BTreeMap<Topic, Arc<StoredMessage>>,
     /// Topics of these deletions by sequence number, those of adopted topics first.
     deletions: BTreeMap<(bool, u64), Topic>,
+    /// Greatest sequence number of a deletion that was dropped at a limit.
+    last_forgotten: Option<u64>,
     /// Topics whose value or deletion is adopted, each with its sender and its part of the sender's share.
     adopted: BTreeMap<Topic, (NodeId, usize)>,
     shares: FairShares<NodeId>,
@@ -76,6 +85,7 @@ impl Archive {
             len: 0,
             deleted: BTreeMap::new(),
             deletions: BTreeMap::new(),
+            last_forgotten: None,
             adopted: BTreeMap::new(),
             shares: FairShares::new(limits.len_max / 2),
         }
@@ -107,15 +117,31 @@ impl Archive {
     pub(crate) fn versions(&self, max: usize) -> Vec<(Topic, Version)> {
         let retained = self.topics.values().filter_map(|history| history.retained.as_ref());
         let all = retained.chain(self.deleted.values());
-        let version = |stored: &Arc<StoredMessage>| {
-            stored.version.as_deref().map(|version| (stored.topic.clone(), *version))
-        };
-        let mut all: Vec<(Topic, Version)> = all.filter_map(version).collect();
+        let mut all: Vec<(Topic, Version)> = all.filter_map(topic_and_version).collect();
         if all.len() > max {
             all.sort_unstable_by_key(|(_, version)| std::cmp::Reverse(*version));
             all.truncate(max);
         }
         all
+    }
+
+    /// Returns the versions of the next `max` values and deletions after a topic, in the order of the topics.
+    pub(crate) fn versions_after(&self, last: Option<&Topic>, max: usize) -> Vec<(Topic, Version)> {
+        let range = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
+        let histories = self.topics.range::<Topic, _>(range);
+        let retained = histories.filter_map(|(_, history)| history.retained.as_ref());
+        let deleted = self.deleted.range::<Topic, _>(range).map(|(_, stored)| stored);
+
+        let mut next: Vec<_> = retained.filter_map(topic_and_version).take(max).collect();
+        next.extend(deleted.filter_map(topic_and_version).take(max));
+        next.sort_unstable();
+        next.truncate(max);
+        next
+    }
+
+    /// Returns true if a deletion with a greater sequence number was dropped at a limit.
+    pub(crate) fn has_forgotten_after(&self, sequence: u64) -> bool {
+        self.last_forgotten.is_some_and(|forgotten| forgotten > sequence)
     }
 
     /// Records the deletion of a value.
@@ -124,12 +150,25 @@ impl Archive {
         self.deleted.insert(stored.topic.clone(), Arc::clone(stored));
         let is_own = !self.adopted.contains_key(&stored.topic);
         self.deletions.insert((is_own, stored.sequence), stored.topic.clone());
+    }
 
-        if self.deletions.len() > DELETED_MAX
-            && let Some((_, topic)) = self.deletions.pop_first()
+    /// Drops the oldest deletions that do not fit beside the messages.
+    fn evict_deletions(&mut self) {
+        while self.deletions.len() > DELETED_MIN
+            && let Some((&(is_own, sequence), topic)) = self.deletions.first_key_value()
         {
-            self.deleted.remove(&topic);
+            let count = self.deletions.len();
+            let fits = self.topics.len() + count <= self.limits.topics_max
+                && self.len + count * DELETION_LEN <= self.limits.len_max;
+            // An adopted deletion would keep values out of its sender's share.
+            if is_own && fits {
+                return;
+            }
+
+            let topic = topic.clone();
+            self.forget_deleted(&topic);
             self.release_share(&topic);
+            self.last_forgotten = self.last_forgotten.max(Some(sequence));
         }
     }
 
@@ -218,6 +257,7 @@ impl Archive {
         self.put(topic.clone(), history);
 
         self.evict();
+        self.evict_deletions();
     }
 
     /// Removes adopted values, and then the oldest messages, until the limits hold.
@@ -271,10 +311,22 @@ impl Archive {
     /// than the maximum, the latest.
     pub(crate) fn replay(&self, now: Instant, request: &ReplayRequest) -> Vec<Arc<StoredMessage>> {
         let ReplayRequest { pattern, last, age_max_ms, retained, max, with_deleted, .. } = request;
+
+        // Topics are sorted, so those with the pattern's prefix are one range.
+        let prefix = pattern.prefix();
+        let from = prefix.parse::<Topic>().map_or(Bound::Unbounded, Bound::Included);
+        let range = (from, Bound::Unbounded);
+
         let mut found = BTreeMap::new();
         if *with_deleted && *retained {
-            let deleted = self.deleted.values().filter(|stored| pattern.matches(&stored.topic));
-            found.extend(deleted.map(|stored| (stored.sequence, Arc::clone(stored))));
+            let deleted = self.deleted.range(range.clone());
+            let below = deleted.take_while(|(topic, _)| topic.as_str().starts_with(prefix));
+            for (_, stored) in below.filter(|(topic, _)| pattern.matches(topic)) {
+                found.insert(stored.sequence, Arc::clone(stored));
+                if found.len() > DELETED_MIN {
+                    found.pop_first();
+                }
+            }
         }
 
         let last_max = match last {
@@ -287,10 +339,7 @@ impl Archive {
             age_max_ms.is_none_or(|max_ms| age <= Duration::from_millis(max_ms))
         };
 
-        // Topics are sorted, so those with the pattern's prefix are one range.
-        let prefix = pattern.prefix();
-        let from = prefix.parse::<Topic>().map_or(Bound::Unbounded, Bound::Included);
-        let topics = self.topics.range((from, Bound::Unbounded));
+        let topics = self.topics.range(range);
         let below = topics.take_while(|(topic, _)| topic.as_str().starts_with(prefix));
         for (_, history) in below.filter(|(topic, _)| pattern.matches(topic)) {
             let last = history.last.iter().rev().take(last_max).take_while(is_young);
@@ -315,7 +364,7 @@ mod tests {
     use super::super::super::message::Replay;
     use super::super::ids::SubId;
     use super::super::tests::scripted;
-    use super::{Archive, ArchiveLimits, DELETED_MAX, ReplayRequest, StoredMessage};
+    use super::{Archive, ArchiveLimits, DELETED_MIN, ReplayRequest, StoredMessage};
 
     fn stored(topic: &str, sequence: u64, len: usize, at: Instant) -> Arc<StoredMessage> {
         Arc::new(StoredMessage { at, ..scripted::stored(topic, sequence, len) })
@@ -358,21 +407,21 @@ mod tests {
         let now = TokioClock.now();
         let mut archive = Archive::new(ArchiveLimits { topics_max: 2, ..ArchiveLimits::default() });
         archive.insert(&stored("value", 1, 10, now), true, false);
-        let deletions = u64::try_from(DELETED_MAX).unwrap() + 10;
+        let deletions = u64::try_from(DELETED_MIN).unwrap() + 10;
         for number in 0..deletions {
             archive.insert(&stored(&format!("job.{number}"), 2 + number, 0, now), true, false);
         }
         let retained = Replay { retained: true, ..Replay::default() };
         assert_eq!(replayed(&archive, now, "**", retained), [1]);
-        assert_eq!(archive.deleted.len(), DELETED_MAX);
-        assert_eq!(archive.deletions.len(), DELETED_MAX);
+        assert_eq!(archive.deleted.len(), DELETED_MIN);
+        assert_eq!(archive.deletions.len(), DELETED_MIN);
         assert!(archive.retained(&"job.0".parse().unwrap()).is_none());
         let request = ReplayRequest::new(SubId(1), "job.*".parse().unwrap(), retained, 5);
         let found = archive.replay(now, &request);
         assert_eq!(found.last().unwrap().sequence, deletions + 1);
         // A new value replaces a deletion.
         archive.insert(&stored("job.20", deletions + 2, 1, now), true, false);
-        assert_eq!(archive.deleted.len(), DELETED_MAX - 1);
+        assert_eq!(archive.deleted.len(), DELETED_MIN - 1);
     }
 
     #[test]

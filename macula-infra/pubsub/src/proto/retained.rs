@@ -3,7 +3,7 @@
 //! A retained value belongs to its topic. Each node that has published one stores the latest value
 //! of that topic, whichever node published it. So the value exists for as long as one of these
 //! nodes does. Values are ordered by a [`Version`]: a hybrid logical clock, then the publisher's
-//! id. A deletion is an empty value. Only the latest deletions are remembered.
+//! id. A deletion is an empty value. Deletions are remembered within the limits of the archive.
 //!
 //! Nodes that store values are *replicas*. A replica announces itself to its connected nodes, with
 //! its clock. So a later publication has a later version, whatever the publisher's wall clock
@@ -32,7 +32,7 @@ use super::super::message::{Priority, Qos};
 /// Maximum number of topics in one frame.
 pub(crate) const TOPICS_MAX: usize = 200;
 
-/// Maximum number of topics that two replicas compare when they connect, latest first.
+/// Maximum number of topics that two replicas compare in one step.
 pub(crate) const COMPARED_MAX: usize = 4_096;
 
 /// Maximum number of known replicas.
@@ -113,6 +113,10 @@ pub(crate) struct RetainedReplicas {
     epoch: (Instant, Duration),
     /// Connected replicas.
     others: BTreeSet<NodeId>,
+    /// Disconnected replicas, each with the sequence number of this node's last message at that time.
+    absent: BTreeMap<NodeId, u64>,
+    /// Last topic that was compared with each replica whose comparison is not complete.
+    pub(crate) compared: BTreeMap<NodeId, Topic>,
     /// New versions of which the other replicas are not notified yet.
     pub(crate) changed: BTreeMap<Topic, Version>,
     /// Set once this node stores a value.
@@ -141,6 +145,8 @@ impl RetainedReplicas {
             clock: Hlc::new(AHEAD_MAX),
             epoch,
             others: BTreeSet::new(),
+            absent: BTreeMap::new(),
+            compared: BTreeMap::new(),
             changed: BTreeMap::new(),
             is_replica,
             is_clock_due: false,
@@ -183,9 +189,23 @@ impl RetainedReplicas {
         self.others.len() < REPLICAS_MAX && self.others.insert(node)
     }
 
-    /// Removes a replica that is no longer connected.
-    pub(crate) fn remove(&mut self, node: NodeId) {
-        self.others.remove(&node);
+    /// Ends the absence of a replica, and returns the sequence number at its beginning.
+    pub(crate) fn end_absence(&mut self, node: NodeId) -> Option<u64> {
+        self.absent.remove(&node)
+    }
+
+    /// Removes a replica that is no longer connected. `sequence` is that of this node's last message.
+    pub(crate) fn remove(&mut self, node: NodeId, sequence: u64) {
+        if self.others.remove(&node) {
+            self.absent.insert(node, sequence);
+        }
+        if self.absent.len() > REPLICAS_MAX
+            && let Some((&oldest, _)) = self.absent.iter().min_by_key(|(_, since)| **since)
+        {
+            self.absent.remove(&oldest);
+        }
+
+        self.compared.remove(&node);
         self.requested.remove(&node);
         self.wanted.remove(&node);
     }

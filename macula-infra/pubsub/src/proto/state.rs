@@ -91,6 +91,8 @@ enum Timer {
     AnnounceClock,
     /// Next retained values that a replica has requested beyond its rate.
     SendValues(NodeId),
+    /// Next step of the comparison of retained values with a replica.
+    Compare(NodeId),
     /// Next delivery of collected retained values.
     DeliverCollected,
     /// End of the next back-off of a job.
@@ -605,6 +607,7 @@ impl Machine for PubSubState {
                 Timer::AnnounceValues => self.announce_values(),
                 Timer::AnnounceClock => self.announce_clock(now),
                 Timer::SendValues(node) => self.send_values(now, node),
+                Timer::Compare(node) => self.continue_comparison(now, node),
                 Timer::DeliverCollected => self.subscribers.deliver_collected(),
                 Timer::RetryJobs => self.capacity_freed(now),
                 Timer::Drained => self.is_drained = true,

@@ -19,6 +19,7 @@ use macula_core::topic::{Pattern, Topic};
 
 use super::{PubSubState, SESSIONS_MAX, Timer};
 use crate::message::{GapReason, Priority, Qos};
+use crate::proto::api::{Output, PossibleLoss};
 use crate::proto::flow::QueuedDelivery;
 use crate::proto::ids::{FlowId, PublisherIncarnation, SessionId, SubId, TopicId};
 use crate::proto::message::{
@@ -154,7 +155,7 @@ impl PubSubState {
             *count -= 1;
             if *count == 0 {
                 self.connected.remove(&node);
-                self.replicas.remove(node);
+                self.replicas.remove(node, self.identity.sequence);
             }
         }
 
@@ -173,8 +174,9 @@ impl PubSubState {
     pub(super) fn on_gone(&mut self, now: Instant, node: NodeId) {
         let prefixes = self.topics.prefixes_of(node);
         self.on_departed(now, node, false);
-        self.replicas.remove(node);
+        self.replicas.remove(node, self.identity.sequence);
         self.remember_crashed(now, node);
+        self.warn_if_unheard(node);
 
         self.drop_sender(now, node);
         self.topics.remove_node(node);
@@ -424,6 +426,7 @@ impl PubSubState {
     /// order may have lost messages.
     pub(super) fn record_publisher(&mut self, node: NodeId, incarnation: PublisherIncarnation) {
         if self.known_publishers.get(&node).is_some_and(|known| known.incarnation < incarnation) {
+            self.warn_if_unheard(node);
             self.notify_possible_gap(node, GapReason::Restarted);
             self.known_publishers.remove(&node);
         }
@@ -436,6 +439,20 @@ impl PubSubState {
             self.evict_publisher();
         }
         self.known_publishers.insert(node, KnownPublisher { incarnation, ..<_>::default() });
+    }
+
+    /// Warns if a crashed publisher has asked for subscriptions of this node, and no gap notice can name a topic.
+    fn warn_if_unheard(&mut self, node: NodeId) {
+        let Some(known) = self.known_publishers.get(&node) else { return };
+        let Some(receiver) = self.receivers.get(&node) else { return };
+        if !known.topics.is_empty() {
+            return;
+        }
+
+        let prefixes = self.subscribers.prefixes(usize::MAX);
+        if prefixes.iter().any(|prefix| receiver.is_requested(prefix)) {
+            self.out.push_back(Output::Warning { node, loss: PossibleLoss::FirstMessages });
+        }
     }
 
     /// Removes a known publisher that has no session, and gives the notices that it may still be due.

@@ -372,9 +372,10 @@ impl PubSubState {
     pub(super) fn subscribe(&mut self, now: Instant, id: SubId, spec: SubscriptionSpec) {
         let pattern = spec.interest.pattern.clone();
         let is_replay = spec.replay.is_wanted();
-        let notified_since = spec.since.filter(|_| spec.interest.group.is_none());
+        let is_member = spec.interest.group.is_some();
+        let since = spec.since;
         self.subscribers.add(id, spec);
-        if let Some(since) = notified_since {
+        if !is_member && let Some(since) = since {
             self.notify_skipped(id, &pattern, since);
         }
         self.deferred.patterns.insert(pattern.clone());

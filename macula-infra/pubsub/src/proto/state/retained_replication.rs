@@ -10,7 +10,7 @@ use macula_core::hlc::Timestamp;
 use macula_core::identity::NodeId;
 use macula_core::topic::Topic;
 
-use super::super::api::Output;
+use super::super::api::{Output, PossibleLoss};
 use super::super::ids::{SessionId, TopicId};
 use super::super::message::SessionMessage;
 use super::super::retained::{COMPARED_MAX, ReplicaMessage, RetainedValue, TOPICS_MAX, Version};
@@ -23,6 +23,9 @@ const ANNOUNCE_DELAY: Duration = Duration::from_millis(20);
 
 /// Interval at which the clock is sent to connected nodes while retained values are published.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval between two steps of the comparison with a replica that has connected.
+const COMPARE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Length that a value counts with beside its payload, in the rate limit of its receiver.
 const VALUE_LEN: usize = 512;
@@ -110,9 +113,8 @@ impl PubSubState {
         match message {
             ReplicaMessage::Announce { at } => {
                 self.replicas.observe(now, at);
-                if self.replicas.add(from) && self.replicas.is_replica {
-                    let versions = self.archive.lock().versions(COMPARED_MAX);
-                    self.send_versions(from, &versions, false);
+                if self.add_replica(from) && self.replicas.is_replica {
+                    self.compare_after(now, from, None);
                 }
             }
             ReplicaMessage::Have { versions, is_offer } => {
@@ -128,6 +130,36 @@ impl PubSubState {
         }
     }
 
+    /// Adds a replica, and returns `true` if it is new. Warns if it has missed a deletion that is forgotten.
+    fn add_replica(&mut self, node: NodeId) -> bool {
+        if let Some(since) = self.replicas.end_absence(node)
+            && self.archive.lock().has_forgotten_after(since)
+        {
+            self.out.push_back(Output::Warning { node, loss: PossibleLoss::Deletions });
+        }
+        self.replicas.add(node)
+    }
+
+    /// Sends a replica the next versions after a topic, and schedules the rest.
+    fn compare_after(&mut self, now: Instant, node: NodeId, last: Option<&Topic>) {
+        let versions = self.archive.lock().versions_after(last, COMPARED_MAX);
+        self.send_versions(node, &versions, false);
+
+        if let Some((last, _)) = versions.get(COMPARED_MAX - 1) {
+            self.replicas.compared.insert(node, last.clone());
+            self.timers.set(Timer::Compare(node), now + COMPARE_INTERVAL);
+        }
+    }
+
+    /// Continues the comparison with a replica, once it has got the values that it has requested.
+    pub(super) fn continue_comparison(&mut self, now: Instant, node: NodeId) {
+        if self.replicas.wanted.contains_key(&node) {
+            self.timers.set(Timer::Compare(node), now + COMPARE_INTERVAL);
+        } else if let Some(last) = self.replicas.compared.remove(&node) {
+            self.compare_after(now, node, Some(&last));
+        }
+    }
+
     /// Requests values that are later at another replica, and reports versions that are later here.
     fn compare(
         &mut self,
@@ -136,7 +168,7 @@ impl PubSubState {
         mut versions: Vec<(Topic, Timestamp, NodeId)>,
         is_offer: bool,
     ) {
-        self.replicas.add(from);
+        self.add_replica(from);
         let rights = &self.identity.rights;
         versions.retain(|(topic, ..)| rights.may_publish(from, topic.as_str()));
         let adopts = is_offer && !self.subscribers.is_draining();

@@ -468,7 +468,7 @@ impl PubSubState {
         match kind {
             UnsentMessage::Other => {}
             // Replicas compare their values when they are connected again.
-            UnsentMessage::Retained => self.replicas.remove(to),
+            UnsentMessage::Retained => self.replicas.remove(to, self.identity.sequence),
             UnsentMessage::Subscriber => self.repeat_report(now, to, session),
             UnsentMessage::Interest => self.repeat_interests(now, to, session),
             UnsentMessage::Publisher => {

@@ -108,7 +108,8 @@ fn progress_ignores_mark_for_subscription_that_began_over_four_seconds_later() {
 
 #[test]
 fn progress_without_mark_counts_skipped_messages_by_age_of_subscription() {
-    let (start, progress) = (TokioClock.now(), TopicProgress::default());
+    let start = TokioClock.now();
+    let progress = TopicProgress::default();
     for at in [start, start + ms(10_000)] {
         assert!(progress.skipped.try_skip(at));
     }

@@ -1,11 +1,16 @@
 //! Announcements, comparisons and offers of retained values.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use macula_core::hlc::Timestamp;
 
-use super::super::api::Input;
+use super::super::api::{Input, PossibleLoss};
+use super::super::config::{ArchiveLimits, Config};
 use super::super::message::SessionMessage;
-use super::super::retained::ReplicaMessage;
-use super::scripted::{Scripted, interest, peer};
+use super::super::retained::{ReplicaMessage, Version};
+use super::super::stored::StoredMessage;
+use super::scripted::{Scripted, interest, peer, stored};
 use super::world::ms;
 use crate::message::{PublishOptions, Replay};
 
@@ -136,4 +141,46 @@ fn retained_value_is_collected_for_two_intervals() {
     assert_eq!(node.delivered(), []);
     node.wait(ms(1));
     assert_eq!(node.delivered(), [Ok(1)]);
+}
+
+/// Deletes 10,000 values while a replica is away. Returns the node, and the number of topics that it compares at the return.
+fn after_absence(topics_max: usize) -> (Scripted, usize) {
+    let kept = ArchiveLimits { topics_max, ..ArchiveLimits::default() };
+    let mut node = Scripted::with(Config { kept, ..Config::default() });
+    retain(&mut node);
+    node.input(Input::Connected { node: peer(1) });
+    node.receive(peer(1), announce(at(0)));
+    node.input(Input::Disconnected { node: peer(1) });
+    node.take_sent(peer(1));
+
+    for number in 0..10_000 {
+        let version = Some(Box::new(Version { at: at(6), by: peer(0) }));
+        let deletion = stored(&format!("job.{number}"), 100 + number, 0);
+        node.archive.lock().insert(&Arc::new(StoredMessage { version, ..deletion }), true, false);
+    }
+
+    node.input(Input::Connected { node: peer(1) });
+    node.receive(peer(1), announce(at(0)));
+    node.wait(ms(1_000));
+    let mut compared = BTreeSet::new();
+    for message in node.take_sent(peer(1)) {
+        if let SessionMessage::Retained(ReplicaMessage::Have { versions, .. }) = message {
+            compared.extend(versions.into_iter().map(|(topic, ..)| topic));
+        }
+    }
+    (node, compared.len())
+}
+
+#[test]
+fn returning_replica_learns_of_all_deletions_that_fit_into_the_archive() {
+    let (node, compared) = after_absence(ArchiveLimits::default().topics_max);
+    assert_eq!(compared, 10_001);
+    assert_eq!(node.warnings(), []);
+}
+
+#[test]
+fn replica_warns_if_returning_one_has_missed_forgotten_deletions() {
+    let (node, compared) = after_absence(5_000);
+    assert_eq!(node.warnings(), [(peer(1), PossibleLoss::Deletions)]);
+    assert_eq!(compared, 5_000);
 }

@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 
 use super::super::Config;
 use super::super::api::{
-    Input, Output, PubSubIdentity, PublishRequest, QueuedMessage, TopicAudience, Weight,
+    Input, Output, PossibleLoss, PubSubIdentity, PublishRequest, QueuedMessage, TopicAudience,
+    Weight,
 };
 use super::super::archive::Archive;
 use super::super::event_run::EventRun;
@@ -111,6 +112,7 @@ pub(in crate::proto) fn stored(topic: &str, sequence: u64, len: usize) -> Stored
 /// Node 0 and its outputs.
 pub(super) struct Scripted {
     pub(super) state: PubSubState,
+    pub(super) archive: Arc<Mutex<Archive>>,
     now: Instant,
     /// Result of each lookup: no subscriber at first, `None` for a failure.
     pub(super) directory: Option<Vec<NodeId>>,
@@ -148,10 +150,11 @@ impl Scripted {
             rights,
         };
         let archive = Arc::new(Mutex::new(Archive::new(config.kept)));
-        let state = PubSubState::new(identity, archive, SeededRng::from_seed(1));
+        let state = PubSubState::new(identity, Arc::clone(&archive), SeededRng::from_seed(1));
         let (sessions, sent, report, freed, audience, events, violations, others) = <_>::default();
         let mut node = Self {
             state,
+            archive,
             now,
             directory: Some(Vec::new()),
             lookups: 0,
@@ -386,6 +389,14 @@ impl Scripted {
             Event::Refused { .. } => panic!("{event:?}"),
         };
         self.events.iter().map(number).collect()
+    }
+
+    pub(super) fn warnings(&self) -> Vec<(NodeId, PossibleLoss)> {
+        let warning = |output: &Output| match output {
+            Output::Warning { node, loss } => Some((*node, *loss)),
+            _ => None,
+        };
+        self.others.iter().filter_map(warning).collect()
     }
 
     #[track_caller]

@@ -1,13 +1,13 @@
 //! A node that receives messages, replays and retained values at the limits of the protocol.
 
 use super::super::Config;
-use super::super::api::{Input, Output, UnsentMessage};
+use super::super::api::{Input, Output, PossibleLoss, UnsentMessage};
 use super::super::config::ArchiveLimits;
 use super::super::ids::{SessionId, SubId};
 use super::super::message::{BATCH_ENTRIES_MAX, DeliveryTarget, SessionMessage};
 use super::super::retained::ReplicaMessage;
 use super::super::state::peers::{DEPARTED_MAX, TOPICS_MAX};
-use super::scripted::{FIRST, LAST, SECOND, Scripted, interest, many_nodes, peer, routed};
+use super::scripted::{FIRST, LAST, SECOND, Scripted, ask, interest, many_nodes, peer, routed};
 use super::world::ms;
 use crate::message::{DropReason, Event, Gap, GapReason, PAYLOAD_LEN_MAX, PublishOptions, Replay};
 
@@ -97,6 +97,33 @@ fn subscriber_reports_restart_of_publisher_beyond_limit_of_known_publishers() {
     node.hello(peer(2), SECOND);
     let notices: Vec<_> = gaps(&node).iter().map(|gap| (gap.publisher, gap.why)).collect();
     assert_eq!(notices, [(peer(1), GapReason::OutOfReach), (peer(2), GapReason::Restarted)]);
+}
+
+#[test]
+fn subscriber_warns_of_publisher_that_crashes_before_its_first_message() {
+    let unheard = vec![(peer(1), PossibleLoss::FirstMessages)];
+    let warnings = |prefix: &str, is_heard: bool, end: fn(&mut Scripted)| {
+        let mut node = Scripted::new();
+        node.subscribe_to_feed(None, 9);
+        node.hello(peer(1), FIRST);
+        node.receive(peer(1), ask(&[prefix]));
+        if is_heard {
+            node.batch(peer(1), vec![routed("feed", 1, DeliveryTarget::PLAIN)]);
+        }
+        end(&mut node);
+        node.warnings()
+    };
+    let crash = |node: &mut Scripted| node.input(Input::Gone { node: peer(1) });
+    assert_eq!(warnings("feed", false, crash), unheard);
+    assert_eq!(warnings("feed", false, |node| node.hello(peer(1), SECOND)), unheard);
+
+    assert_eq!(warnings("feed", true, crash), []);
+    assert_eq!(warnings("other", false, crash), []);
+    let stop = |node: &mut Scripted| {
+        node.input(Input::Left { node: peer(1) });
+        node.input(Input::Gone { node: peer(1) });
+    };
+    assert_eq!(warnings("feed", false, stop), []);
 }
 
 #[test]

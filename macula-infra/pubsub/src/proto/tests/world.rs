@@ -502,7 +502,10 @@ impl World {
                 drop(records);
                 self.open(address, topic.as_str());
             }
-            Output::Announce { .. } | Output::Tree { .. } | Output::Dormant { .. } => {}
+            Output::Announce { .. }
+            | Output::Warning { .. }
+            | Output::Tree { .. }
+            | Output::Dormant { .. } => {}
             Output::Orphan(job) => panic!("no publisher has left with {job:?}"),
             Output::DeadLetter(letter) => record.dead_letters.push(*letter),
             Output::Subscribers { topic, audience } => {

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::conditions::ConditionSet;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::network::{
@@ -85,6 +86,8 @@ pub struct Wires {
     pub paused: Mutex<BTreeMap<NodeId, tokio::time::Instant>>,
     /// End of the call within which all requests are made.
     pub call_ends: Mutex<Option<tokio::time::Instant>>,
+    /// Conditions of all nodes.
+    pub conditions: ConditionSet,
 }
 
 impl Wires {
@@ -196,6 +199,10 @@ impl From {
 }
 
 impl RequestClient for From {
+    fn conditions(&self) -> Option<&ConditionSet> {
+        Some(&self.0.conditions)
+    }
+
     fn time_left(&self) -> Option<Duration> {
         let ends = *self.0.call_ends.lock();
         ends.map(|ends| ends.saturating_duration_since(timer::now().into()))

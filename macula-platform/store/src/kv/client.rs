@@ -18,6 +18,7 @@ pub(super) mod operations;
 pub(super) mod operator;
 pub(super) mod presence;
 pub(super) mod purge;
+mod rollback;
 mod router;
 mod session;
 pub(super) mod ttl;
@@ -50,6 +51,7 @@ use super::wire::{self, Apply, Consistency, KvRequest, KvResponse, LeaseUse};
 use batches::{BatchQueues, Batchable};
 use discovery::{KvRequestTarget, StoreClientParts};
 use error::{Error, expected};
+use rollback::{ClusterRevision, RollbackDetector};
 use router::{Answered, VoterRouter};
 use session::{InFlightCommand, KvSessionPool, OPENING};
 
@@ -85,6 +87,7 @@ pub struct Kv {
 pub(super) struct Inner {
     pub(super) router: Arc<VoterRouter>,
     batches: BatchQueues,
+    rollbacks: RollbackDetector,
     pub(super) config: Config,
     sessions: KvSessionPool,
 }
@@ -140,8 +143,9 @@ impl Kv {
             Arc::new(VoterRouter::new(parts, founder, Duration::from_millis(config.attempt_ms)));
         let sessions = KvSessionPool::new(config.sessions_max);
         let timeout = Duration::from_millis(config.within_ms);
-        let inner =
-            Arc::new(Inner { batches: BatchQueues::new(&router), router, config, sessions });
+        let batches = BatchQueues::new(&router);
+        let rollbacks = RollbackDetector::default();
+        let inner = Arc::new(Inner { router, batches, rollbacks, config, sessions });
         Ok(Self { inner, timeout, used_cluster: Arc::default(), drain: DrainSignal::default() })
     }
 
@@ -223,9 +227,43 @@ impl Kv {
         level: Option<Consistency>,
         until: Instant,
     ) -> Result<Answered, Error> {
+        let before = level.and_then(|level| self.revision_before(level));
         let answered = self.inner.batches.of(level).send(request, until, self.used_cluster()).await;
         self.record_cluster(&answered);
+        if let Ok(answered) = &answered {
+            self.record_reply(before, answered);
+        }
         answered
+    }
+
+    /// Returns the revision that a request with a consistency has to reach if it begins now.
+    fn revision_before(&self, level: Consistency) -> Option<ClusterRevision> {
+        if level == Consistency::Linearizable { self.inner.rollbacks.latest() } else { None }
+    }
+
+    /// Records the revision of a read.
+    fn record_reply(&self, before: Option<ClusterRevision>, answered: &Answered) {
+        let revision = match &answered.reply {
+            KvResponse::Got { revision, .. } => *revision,
+            KvResponse::Page(page) | KvResponse::ReversePage(page) => page.revision,
+            _ => return,
+        };
+        self.record_revision(before, answered.cluster, revision);
+    }
+
+    /// Records the revision of a response, and warns if it is below that from [`revision_before`](Self::revision_before).
+    fn record_revision(
+        &self,
+        before: Option<ClusterRevision>,
+        cluster: Option<MemberId>,
+        revision: Revision,
+    ) {
+        let Some(cluster) = cluster else { return };
+        let current = ClusterRevision { cluster, revision };
+        self.inner.rollbacks.record(current);
+        if let Some(before) = before {
+            self.inner.rollbacks.check(before, current, self.conditions());
+        }
     }
 
     /// Records the cluster of which the users of this handle learn by a result.
@@ -252,8 +290,11 @@ impl Kv {
         request: &KvRequest,
         level: Consistency,
     ) -> Result<KvResponse, Error> {
+        let before = self.revision_before(level);
         let answered = self.send(request, KvRequestTarget::of(Some(level)), self.until()).await;
-        answered.map(|answered| answered.reply).map_err(Error::of_read)
+        let answered = answered.map_err(Error::of_read)?;
+        self.record_reply(before, &answered);
+        Ok(answered.reply)
     }
 }
 
@@ -375,6 +416,7 @@ impl Kv {
         request: &dyn Batchable,
         until: Instant,
     ) -> Result<(KvCommandResult, bool), Error> {
+        let before = self.revision_before(Consistency::Linearizable);
         let answered = self.send_batched(request, None, until).await?;
         let result = match answered.reply {
             KvResponse::Put(revision) => {
@@ -384,6 +426,9 @@ impl Kv {
                 .map_err(|reason| Error::Unknown(format!("invalid response: {reason}")))?,
             other => return Err(Error::unexpected(&other)),
         };
+        if let KvCommandResult::Done { revision, .. } = result {
+            self.record_revision(before, answered.cluster, revision);
+        }
         Ok((result, answered.was_tried))
     }
 }

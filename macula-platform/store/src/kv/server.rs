@@ -590,6 +590,8 @@ async fn events(
         let have_other_keys_changed = upto > after;
         let until = began + if have_other_keys_changed { wait.busy } else { wait.idle };
         if now >= until || capacity.must_yield() {
+            // A lower revision than the client's tells it that this member is behind.
+            let upto = upto.min(member.state().revision());
             return Ok(Events { events: Vec::new(), upto, has_more: false });
         }
 

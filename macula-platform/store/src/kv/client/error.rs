@@ -192,7 +192,7 @@ pub enum WatchError {
         /// Cluster that has replaced it.
         found: MemberId,
     },
-    /// The cluster has never issued the requested revision, which is another cluster's. The watch has ended: read the
+    /// The cluster lacks the revision: it is another cluster's, or all voters were rolled back. The watch has ended: read the
     /// current data, and watch from that revision on.
     #[error(
         "revision {after} does not exist in this cluster, whose newest revision is {newest}. Read the current data, and watch from that revision on"

@@ -12,6 +12,7 @@ use super::Kv;
 use super::discovery::KvRequestTarget;
 use super::error::{Error, WatchError};
 use crate::kv::command::{Event, KvRejection, Revision};
+use crate::kv::state::after_prefix;
 use crate::kv::validate;
 use crate::kv::wire::{Consistency, KvRequest, KvResponse};
 
@@ -211,9 +212,31 @@ impl Watch {
         let KvResponse::Events(found) = answered.reply else {
             return Err(WatchError::NoAnswer(Error::unexpected(&answered.reply).to_string()));
         };
-        self.requested = self.requested.max(found.upto);
+        if found.upto > self.requested {
+            self.kv.record_revision(None, answered.cluster, found.upto);
+            self.requested = found.upto;
+        } else if found.upto < self.requested && wait_ms > 0 {
+            self.check_rollback().await?;
+        }
         self.ready = found.events.into();
         Ok(())
+    }
+
+    /// Ends the watch if the whole cluster is behind it, and not only the voter that has responded.
+    ///
+    /// Such a cluster was rolled back. It issues the lost revisions again, and the watch would skip their events.
+    async fn check_rollback(&mut self) -> Result<(), WatchError> {
+        let after = self.requested;
+        let key = self.prefix.clone();
+        let end = after_prefix(&key);
+        // Without a result, the next response leads here again. Another handle keeps a replaced cluster for the next request to report.
+        let read = self.kv.for_other_user().range(key, end, 0, Consistency::Linearizable).await;
+        match read {
+            Ok(page) if page.revision < after => {
+                Err(self.end(WatchError::Ahead { after, newest: page.revision }))
+            }
+            Ok(_) | Err(_) => Ok(()),
+        }
     }
 
     /// Converts an error of a request, and ends the watch if it cannot continue.

@@ -11,6 +11,7 @@ use macula_platform_raft as raft;
 use macula_platform_raft::harness::{Lane, WithoutRole, until};
 use macula_platform_raft::types::MemberId;
 use macula_platform_storage::harness::node;
+use macula_platform_storage::media::CopyDetector as _;
 
 use crate::kv::harness::World;
 use crate::kv::voters::{NAME, WAITING, announcement};
@@ -395,4 +396,48 @@ async fn new_client_uses_voters_without_a_role_while_their_founder_hangs() {
     world.group.wires.paused.lock().insert(node(1), (raft::timer::now() + LONG * 10).into());
     world.board.hang(Duration::from_millis(1_300));
     assert_eq!(world.client().timeout(LONG).get("a").await.unwrap().unwrap().value, "1");
+}
+
+/// Returns the findings of all nodes about lost writes.
+fn rollbacks(world: &World) -> usize {
+    let conditions = world.group.wires.conditions.current(raft::timer::now());
+    conditions.iter().filter(|it| it.reason.contains("has lost acknowledged writes")).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_clients_report_rollback_of_all_voters_and_no_restart() {
+    let mut world = World::of(3, raft::Config::default()).await;
+    let writer = world.client().timeout(LONG);
+    let reader = world.client().timeout(LONG);
+    let watcher = world.client().timeout(LONG);
+    writer.put("a", "0").await.unwrap();
+    world.kill_all(&[1, 2, 3]).await;
+    let backups = [1, 2, 3].map(|number| (number, world.group.disks[&number].backup()));
+    world.start_all(3).await.unwrap();
+
+    let mut watch = watcher.watch("a", None).await.unwrap();
+    for number in 1..=20 {
+        writer.put("a", number.to_string()).await.unwrap();
+        watch.next().await.unwrap();
+    }
+    reader.get("a").await.unwrap();
+    assert_eq!(rollbacks(&world), 0);
+
+    world.kill_all(&[1, 2, 3]).await;
+    for (number, backup) in &backups {
+        world.group.disks[number].restore(backup);
+        world.group.disks[number].accept();
+    }
+    world.start_all(3).await.unwrap();
+
+    assert_eq!(reader.get("a").await.unwrap().unwrap().value, "0");
+    assert_eq!(rollbacks(&world), 1, "a read has not noticed the rollback");
+    writer.put("b", "1").await.unwrap();
+    assert_eq!(rollbacks(&world), 2, "a write has not noticed the rollback");
+
+    // Equal findings count once, so the watch has to find another revision than the write.
+    writer.put("b", "2").await.unwrap();
+    let end = tokio::time::timeout(LONG * 5, watch.next()).await.unwrap();
+    assert!(matches!(end, Err(WatchError::Ahead { .. })), "{end:?}");
+    assert_eq!(rollbacks(&world), 3, "a watch has not noticed the rollback");
 }

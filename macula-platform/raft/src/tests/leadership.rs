@@ -8,6 +8,7 @@ use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_core::settings::ms;
 use macula_platform_storage::harness::node;
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use tokio::time::{sleep, sleep_until};
 
 use super::{Sum, vote};
@@ -125,4 +126,43 @@ async fn leader_steps_down_after_three_leases_behind_disks_of_quorum() {
         leader.network.acks.lock().on_stored(leader.vote(), follower, 1_000, now, 1_000);
     }
     assert_steps_down(&group, now + ms(1_500)).await;
+}
+
+/// Recorder that notes the series of counters, also those without an increment.
+#[derive(Default)]
+struct CounterSeries(parking_lot::Mutex<Vec<String>>);
+
+impl Recorder for CounterSeries {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        let labels = key.labels().map(|label| format!("{} {}", key.name(), label.value()));
+        self.0.lock().extend(labels);
+        Counter::noop()
+    }
+
+    fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::noop()
+    }
+
+    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_exports_count_of_elections_before_its_first_one() {
+    let series = CounterSeries::default();
+    let _recorder = metrics::set_default_local_recorder(&series);
+    let group = Group::<Sum>::of(1, Config::default()).await;
+    group.propose(1).await;
+
+    for reason in ["silence", "transfer"] {
+        let name = format!("macula_raft_elections_total {reason}");
+        assert!(series.0.lock().contains(&name), "{name} is missing");
+    }
 }

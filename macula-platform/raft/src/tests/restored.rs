@@ -199,10 +199,26 @@ async fn single_restored_voter_continues_unless_cluster_has_grown() {
     }
 }
 
-async fn restore_single_voter(tool: RestoreTool) {
+async fn single_voter() -> Group<Sum> {
     let mut group = Group::<Sum>::new(Config::default());
-    let first = group.start(1).await;
+    group.start(1).await;
     group.members[&1].found().await.unwrap();
+    group
+}
+
+/// Adds the voters 2 and 3 to the only one.
+async fn grow_to_three(group: &mut Group<Sum>) {
+    let mut voters = vec![group.members[&1].id()];
+    for number in [2, 3] {
+        let id = group.start(number).await;
+        group.members[&1].add_learner(id).await.unwrap();
+        voters.push(id);
+    }
+    group.members[&1].set_voters(voters).await.unwrap();
+}
+
+async fn restore_single_voter(tool: RestoreTool) {
+    let mut group = single_voter().await;
     assert_eq!(group.propose(1).await, 1);
     let backup = group.disks[&1].backup();
     assert_eq!(group.propose(1).await, 2);
@@ -211,13 +227,7 @@ async fn restore_single_voter(tool: RestoreTool) {
     assert_eq!(group.propose(1).await, 2);
 
     let backup = group.disks[&1].backup();
-    let mut voters = vec![first];
-    for number in [2, 3] {
-        let id = group.start(number).await;
-        group.members[&1].add_learner(id).await.unwrap();
-        voters.push(id);
-    }
-    group.members[&1].set_voters(voters).await.unwrap();
+    grow_to_three(&mut group).await;
     assert_eq!(group.propose(1).await, 3);
     tokio::time::sleep(SETTLED).await;
     restore_by(tool, &mut group, 1, &backup).await;
@@ -227,14 +237,23 @@ async fn restore_single_voter(tool: RestoreTool) {
     assert_eq!(group.propose(1).await, 4);
 }
 
+/// Returns a backup of the victim with the first entry, and isolates the voter that is to stay at that entry.
+async fn back_up_and_isolate(
+    group: &Group<Sum>,
+    victim: u8,
+    behind: u8,
+) -> BTreeMap<String, Vec<u8>> {
+    fill(group, behind, 1).await;
+    tokio::time::sleep(SETTLED).await;
+    group.wires.isolated.lock().insert(node(behind));
+    group.disks[&victim].backup()
+}
+
 #[tokio::test(start_paused = true)]
 async fn restore_without_witness_is_warned_of_and_witness_keeps_lost_writes() {
     let mut group = Group::<Sum>::of(3, Config::default()).await;
     let (witness, victim, behind) = roles(&group).await;
-    fill(&group, behind, 1).await;
-    tokio::time::sleep(SETTLED).await;
-    let backup = group.disks[&victim].backup();
-    group.wires.isolated.lock().insert(node(behind));
+    let backup = back_up_and_isolate(&group, victim, behind).await;
     assert_eq!(fill(&group, witness, 10).await, 11);
     tokio::time::sleep(SETTLED).await;
 
@@ -284,10 +303,7 @@ async fn restarted_voter_warns_only_after_vote_and_until_silent_voter_responds()
 async fn copy_with_current_generation_elects_no_leader_without_entry_of_responding_voter() {
     let mut group = Group::<Sum>::of(3, Config::default()).await;
     let (witness, victim, behind) = roles(&group).await;
-    fill(&group, behind, 1).await;
-    tokio::time::sleep(SETTLED).await;
-    let backup = group.disks[&victim].backup();
-    group.wires.isolated.lock().insert(node(behind));
+    let backup = back_up_and_isolate(&group, victim, behind).await;
     assert_eq!(group.propose(10).await, 11);
     group.kill_all(&[witness, victim]).await;
     tokio::time::sleep(SETTLED).await;
@@ -306,17 +322,10 @@ async fn copy_with_current_generation_elects_no_leader_without_entry_of_respondi
 
 #[tokio::test(start_paused = true)]
 async fn single_restored_voter_warns_if_later_voters_reach_it_after_its_first_minute() {
-    let mut group = Group::<Sum>::new(Config::default());
-    let mut voters = vec![group.start(1).await];
-    group.members[&1].found().await.unwrap();
+    let mut group = single_voter().await;
     assert_eq!(group.propose(1).await, 1);
     let backup = group.disks[&1].backup();
-    for number in [2, 3] {
-        let id = group.start(number).await;
-        group.members[&1].add_learner(id).await.unwrap();
-        voters.push(id);
-    }
-    group.members[&1].set_voters(voters).await.unwrap();
+    grow_to_three(&mut group).await;
     tokio::time::sleep(SETTLED).await;
 
     group.wires.isolated.lock().insert(node(1));

@@ -205,6 +205,9 @@ fn typed_line(response: &Value) -> EventDisposition {
 fn line(response: &Value) -> String {
     let topic = text(response, "topic");
     match response.get("missed") {
+        Some(_) if response.get("covers_other_topics") == Some(&Value::Bool(true)) => {
+            format!("{topic} and other topics may have missed messages")
+        }
         Some(missed) if missed == 0 => format!("{topic} may have missed messages"),
         Some(missed) => format!("{topic} missed {missed}"),
         None => match text(response, "value") {

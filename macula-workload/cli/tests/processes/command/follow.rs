@@ -88,11 +88,14 @@ fn sub_counts_neither_gaps_nor_undecodable_messages() {
         json!({}),
         json!({ "topic": "a", "missed": 0 }),
         json!({ "topic": "a", "missed": 3 }),
+        json!({ "topic": "a", "missed": 3, "covers_other_topics": true }),
         json!({ "topic": "a", "value": "text" }),
         json!({ "topic": "a", "value_hex": "c3" }),
     ])]);
     let (out, err) = node.run("sub a --typed --count 1", 0);
-    assert_eq!(out, "a may have missed messages\na missed 3\na true\n");
+    let gaps =
+        "a may have missed messages\na missed 3\na and other topics may have missed messages";
+    assert_eq!(out, format!("{gaps}\na true\n"));
     assert_eq!(err, "macula: a message of a is not MessagePack\n");
 }
 

@@ -7,7 +7,7 @@ use macula_core::error_code::ErrorCode;
 use macula_core::topic::{Pattern, Topic};
 use macula_infra::access::Action;
 use macula_infra::pubsub::{
-    DeliveryReport, DropReason, Event, Gap, PubSub, PublishOptions, PublishOutcome, Qos, Replay,
+    DeliveryReport, DropReason, Event, PubSub, PublishOptions, PublishOutcome, Qos, Replay,
     SubscribeOptions, SubscriberUncertainty, Subscription,
 };
 use schemars::JsonSchema;
@@ -301,6 +301,8 @@ pub(crate) struct MissedMessages {
     publisher: String,
     /// Number of the messages; 0 if it is unknown.
     missed: u64,
+    /// True if messages of any topic of the subscription may be missing.
+    covers_other_topics: bool,
 }
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -358,13 +360,12 @@ impl EventSource for Subscription {
                     }))
                     .with_id(message.sequence)
                 }
-                Event::Gap(Gap { topic, publisher, count, .. }) => {
-                    StreamItem::event(&SubscriptionEvent::Gap(MissedMessages {
-                        topic: topic.to_string(),
-                        publisher: publisher.to_string(),
-                        missed: count,
-                    }))
-                }
+                Event::Gap(gap) => StreamItem::event(&SubscriptionEvent::Gap(MissedMessages {
+                    topic: gap.topic.to_string(),
+                    publisher: gap.publisher.to_string(),
+                    missed: gap.count,
+                    covers_other_topics: gap.covers_other_topics(),
+                })),
                 Event::Refused { publisher } => {
                     StreamItem::event(&SubscriptionEvent::Refused(PublisherRefusal {
                         refused_by: publisher.to_string(),

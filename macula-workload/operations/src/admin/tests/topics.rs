@@ -1,5 +1,7 @@
 //! Admin operations on topics.
 
+use std::time::Duration;
+
 use macula_workload::pubsub::{SubscribeOptions, SubscriberUncertainty};
 use macula_workload::test::{self, LocalMesh};
 use macula_workload::{ErrorCode, Node};
@@ -87,4 +89,25 @@ async fn subscription_counts_the_messages_that_a_slow_client_missed() {
         }
     }
     assert!(missed > 0 && received + missed == SENT, "{received} received, {missed} missed");
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_marks_gap_that_covers_other_topics() {
+    let node = Node::start().await.unwrap();
+    let options = SubscribeOptions { queue_len: 1, ..SubscribeOptions::default() };
+    let slow = node.pubsub().receive("news.*").options(options).await.unwrap();
+    let mut fast = node.pubsub().receive("news.*").await.unwrap();
+    for number in 0..100 {
+        node.pubsub().send(&format!("news.{number}"), &number).await.unwrap();
+        fast.next().await.unwrap();
+    }
+
+    let permit = context_of(&node).limits.socket_stream(false).unwrap();
+    let (_first, mut events) =
+        Resumption::new(None, false).begin(StreamItem::event(&()), None, slow, permit);
+    let mut marks = Vec::new();
+    while !(marks.contains(&true) && marks.contains(&false)) {
+        let gap = tokio::time::timeout(Duration::from_secs(60), next_with(&mut events, "missed"));
+        marks.push(gap.await.unwrap().unwrap()["covers_other_topics"] == true);
+    }
 }

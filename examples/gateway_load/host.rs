@@ -68,7 +68,6 @@ impl Table {
 pub(crate) async fn run(folder: &Path) -> anyhow::Result<()> {
     let node = Node::open(folder).await?;
     node.spawn_entities(Table::entities()).await?;
-    macula_gateway::spawn_presence(&node).await?;
     let with_view = || Gateway::new().view(|_, _| Some(TableShared));
     let eager = with_view().limits(|limits| limits.view_interval = Duration::ZERO);
     let gateway = with_view()
@@ -79,6 +78,7 @@ pub(crate) async fn run(folder: &Path) -> anyhow::Result<()> {
         .on_departure(|_| TableDeparted)
         .topic::<Board>(TOPIC, |_, _| true)
         .limits(|limits| limits.frame_rate_max = 1_000_000);
+    gateway.spawn_presence(&node).await?;
     let router = gateway.router(&node, believe).await?;
     let router = router.nest("/eager", eager.router(&node, believe).await?);
     let address = macula_gateway::serve(&node, router, "127.0.0.1:0").await?;

@@ -16,7 +16,7 @@ use crate::auth::Authenticator;
 use crate::config::Limits;
 use crate::error::{ClientFailure, ClientResult, misconfigured};
 use crate::jobs::{self, JobOrigin, JobRuleFn};
-use crate::presence::{self, NoticeFn, PresenceNotices, PresenceRooms};
+use crate::presence::{self, AllowedNotices, PresenceNotice, PresenceNotices, PresenceRooms};
 use crate::route::{ClientStreamRequest, ListedQueue, PriorityRuleFn, RouteContext};
 use crate::schema::{self, RouteTypes, SchemaOfType};
 use crate::shared::{GatewayListing, Shared};
@@ -78,8 +78,9 @@ fn address<E: Entity>(id: &str) -> ClientResult<EntityAddress> {
 
 fn notice_of<E: Entity, R: Request<E>>(
     request: impl Fn(&User) -> R + Send + Sync + 'static,
-) -> NoticeFn {
-    Box::new(move |user| encode_request(&request(user)).map_err(ClientFailure::internal))
+) -> PresenceNotice {
+    let encode = move |user: &User| encode_request(&request(user)).map_err(ClientFailure::internal);
+    PresenceNotice { name: R::name(), encode: Box::new(encode) }
 }
 
 const fn schema_of<T: JsonSchema>() -> SchemaOfType {
@@ -187,7 +188,7 @@ impl Gateway {
         self
     }
 
-    /// Lets clients join an entity, and see the users who have joined it. The hosts have to call [`spawn_presence`](crate::spawn_presence).
+    /// Lets clients join an entity, and see the users who have joined it. The hosts have to call [`spawn_presence`](Self::spawn_presence).
     ///
     /// Each user can attach a value of the type `V`, such as a cursor, or none if that is `()`. A value has at most 512 bytes as
     /// JSON, and is never stored.
@@ -239,11 +240,24 @@ impl Gateway {
         self.add_notice(E::KIND, |notices| &mut notices.departure, notice_of(request))
     }
 
+    /// Hosts the entities that keep track of [presence](Self::presence). Call this on each node that hosts a kind with presence.
+    ///
+    /// These entities deliver only the arrivals and departures that this gateway lists. Their kinds are `macula-presence`,
+    /// `macula-presence-values` and `macula-presence-leases`. Each gateway needs the right to call them, and the entities that its
+    /// clients join.
+    ///
+    /// # Errors
+    ///
+    /// As [`Node::spawn_entities`].
+    pub async fn spawn_presence(&self, node: &Node) -> Result<()> {
+        presence::spawn(node, AllowedNotices::listed(&self.notices)).await
+    }
+
     fn add_notice(
         mut self,
         kind: &str,
-        slot: fn(&mut PresenceNotices) -> &mut Option<NoticeFn>,
-        notice: NoticeFn,
+        slot: fn(&mut PresenceNotices) -> &mut Option<PresenceNotice>,
+        notice: PresenceNotice,
     ) -> Self {
         let route = format!("presence/{kind}");
         let Some(notices) = self.notices.get_mut(kind) else {

@@ -10,6 +10,7 @@
 //! A gateway renews only its lease, so a room in which nothing happens costs no write.
 
 mod lease;
+mod notices;
 mod room;
 mod roster;
 mod values;
@@ -22,13 +23,14 @@ use axum::body::Bytes;
 use futures_util::future::Either;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
-use macula_workload::entity::{EntityAddress, EntityMessage};
+use macula_workload::entity::EntityAddress;
 use macula_workload::{Error, ErrorCode, Node, Result, User};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
 use self::lease::GatewayLease;
+pub(crate) use self::notices::{AllowedNotices, PresenceNotice, PresenceNotices};
 pub(crate) use self::room::{PresenceConnection, PresenceRooms};
 pub(crate) use self::roster::roster_id;
 use self::roster::{NOTICE_LEN_MAX, PresenceRoster, PresenceRosterUsers, RosterUsers, UserArrival};
@@ -46,28 +48,26 @@ const VALUE_LEN_MAX: usize = 512;
 /// Length that each user adds to a list beside the JSON, in bytes. The source keeps the users and the values decoded.
 const LISTED_USER_LEN: usize = 64;
 
-/// Function that returns the request with which an entity learns of a user.
-pub(crate) type NoticeFn = Box<dyn Fn(&User) -> ClientResult<EntityMessage> + Send + Sync>;
-
-/// Requests that a kind has asked for.
-#[derive(derive_more::Debug, Default)]
-#[debug("PresenceNotices")]
-pub(crate) struct PresenceNotices {
-    pub(crate) arrival: Option<NoticeFn>,
-    pub(crate) departure: Option<NoticeFn>,
-}
-
-/// Hosts the entities that keep track of [presence](crate::Gateway::presence). Call this on each node that hosts a kind with presence.
+/// Hosts the entities that keep track of [presence](crate::Gateway::presence), on a node that does not have the gateway's list.
 ///
-/// Their kinds are `macula-presence`, `macula-presence-values` and `macula-presence-leases`. Each gateway needs the right to
-/// call them, and the entities that its clients join. No other node should have the first right, because with both a node can
-/// send those entities private requests.
+/// These entities deliver any request of the program that their caller names. So prefer
+/// [`Gateway::spawn_presence`](crate::Gateway::spawn_presence), or let only gateways call the kinds `macula-presence*`.
+/// A node with access rules logs this advice as a warning.
 ///
 /// # Errors
 ///
 /// As [`Node::spawn_entities`].
 pub async fn spawn_presence(node: &Node) -> Result<()> {
-    node.spawn_entities(PresenceRoster::entities()).await?;
+    if !node.mesh().access().rules().rules.is_empty() {
+        tracing::warn!(
+            "presence delivers any private request for the nodes that may call it: use `Gateway::spawn_presence`, which delivers only the listed arrivals and departures"
+        );
+    }
+    spawn(node, AllowedNotices::Any).await
+}
+
+pub(crate) async fn spawn(node: &Node, allowed: AllowedNotices) -> Result<()> {
+    node.spawn_entities(PresenceRoster::entities().provide(allowed)).await?;
     node.spawn_entities(PresenceValues::entities().volatile()).await?;
     node.spawn_entities(GatewayLease::entities()).await?;
     Ok(())
@@ -122,8 +122,10 @@ pub(crate) fn open<V: Serialize + DeserializeOwned + 'static>(
 
 /// Makes both requests now, because the host that sends the departure has neither the user's claims nor the program's types.
 fn arrival_of(user: &User, notices: Option<&PresenceNotices>) -> ClientResult<UserArrival> {
-    let encode = |notice: Option<&NoticeFn>| {
-        let Some(message) = notice.map(|notice| notice(user)).transpose()? else { return Ok(None) };
+    let encode = |notice: Option<&PresenceNotice>| {
+        let Some(message) = notice.map(|notice| (notice.encode)(user)).transpose()? else {
+            return Ok(None);
+        };
         if message.name.len() + message.body.len() > NOTICE_LEN_MAX {
             let cause = format!("the request {} exceeds {NOTICE_LEN_MAX} bytes", message.name);
             return Err(ClientFailure::internal(Error::other(cause)));

@@ -95,7 +95,7 @@ pub fn gateway() -> Gateway {
 /// Hosts the entities and runs the jobs on a node.
 pub async fn host(node: Node) -> Result<()> {
     node.spawn_entities(Wall::entities()).await?;
-    macula_gateway::spawn_presence(&node).await?;
+    gateway().spawn_presence(&node).await?;
 
     // A page can follow a job only while its queue knows it.
     let queue = Queue::new().result_ttl(Duration::from_secs(600));

@@ -18,6 +18,7 @@ use macula_workload::{Error, Result, entity};
 use serde::{Deserialize, Serialize};
 
 use super::lease::{GatewayLeaseUnwatch, GatewayLeaseWatch, RETURN_TIME};
+use super::notices::AllowedNotices;
 use super::values::PresenceValuesDropGateway;
 
 /// Maximum number of users who arrive or depart in one request, and maximum length of each of their messages in bytes.
@@ -78,6 +79,10 @@ impl PresenceRoster {
         // The host has checked the caller's right to the entity that the id of this roster names.
         if roster_id(&entity) != cx.id() {
             return Err(Error::other(format!("this roster is not that of {entity}")));
+        }
+        let allowed = cx.provided::<AllowedNotices>()?;
+        for user in &arrivals {
+            allowed.check(entity.kind(), user.arrival.as_ref(), user.departure.as_ref())?;
         }
 
         let had_gateway = self.has_gateway(gateway);
@@ -233,10 +238,81 @@ fn len_of(user: &str, departure: Option<&EntityMessage>) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use macula_workload::Node;
     use macula_workload::entity::{Entity as _, EntityAddress, Request};
     use macula_workload::test::{self, LocalMesh};
 
-    use super::{PresenceRoster, PresenceRosterJoin, roster_id};
+    use super::{EntityMessage, PresenceRoster, PresenceRosterJoin, UserArrival, roster_id};
+    use crate::Gateway;
+
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    struct Lounge {
+        payments: u32,
+    }
+
+    #[macula_workload::entity(kind = "lounge")]
+    impl Lounge {
+        #[request(private)]
+        async fn greet(&self) {}
+
+        #[request(private)]
+        async fn pay(&mut self) {
+            self.payments += 1;
+        }
+    }
+
+    /// Returns true if a roster takes a user with these requests of an arrival and of a departure.
+    async fn joins(
+        node: &Node,
+        kind: &str,
+        arrival: Option<&str>,
+        departure: Option<&str>,
+    ) -> bool {
+        let message = |name: &str| EntityMessage { name: name.to_owned(), body: vec![0x80].into() };
+        let user = UserArrival {
+            user: "ada".to_owned(),
+            arrival: arrival.map(message),
+            departure: departure.map(message),
+        };
+        let entity = EntityAddress::new(kind, "1").unwrap();
+        let roster = node.entity::<PresenceRoster>(&roster_id(&entity));
+        match roster.join(entity, 1, vec![user]).await {
+            Ok(_) => true,
+            Err(error) if error.to_string().contains("presence does not deliver") => false,
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    #[test]
+    fn roster_delivers_only_the_listed_requests() -> test::Result {
+        LocalMesh::simulated(1).run(async |mesh| {
+            let node = mesh.node(0);
+            node.spawn_entities(Lounge::entities()).await?;
+            let gateway = Gateway::new().presence::<Lounge, ()>(|_, _| true);
+            gateway.on_arrival(|_| LoungeGreet).spawn_presence(&node).await?;
+
+            assert!(!joins(&node, "lounge", Some("Pay"), None).await);
+            assert!(!joins(&node, "lounge", Some("Greet"), Some("Pay")).await);
+            assert!(!joins(&node, "lounge", None, Some("Greet")).await);
+            assert!(!joins(&node, "bank", Some("Greet"), None).await);
+            assert!(joins(&node, "lounge", Some("Greet"), None).await);
+            Ok(())
+        })
+    }
+
+    #[test]
+    fn roster_without_a_list_delivers_no_request_of_macula_itself() -> test::Result {
+        LocalMesh::simulated(1).run(async |mesh| {
+            let node = mesh.node(0);
+            node.spawn_entities(Lounge::entities()).await?;
+            crate::spawn_presence(&node).await?;
+
+            assert!(!joins(&node, "lounge", Some("macula.repair"), None).await);
+            assert!(!joins(&node, "macula-presence-leases", None, Some("End")).await);
+            assert!(joins(&node, "lounge", Some("Greet"), None).await);
+            Ok(())
+        })
+    }
 
     /// Hosts check the right to the joined entity by these names, and by the form of the id.
     #[test]

@@ -22,8 +22,8 @@ use tokio::time::{sleep, timeout};
 use super::client::apply;
 use super::program::{TestSite, simulate};
 use super::{SECOND, assert_error, assert_has, until};
+use crate::Gateway;
 use crate::presence::{PresenceValues, roster_id};
-use crate::{Gateway, spawn_presence};
 
 const ROUTE: &str = "presence/hall";
 const HALL: &str = "a";
@@ -68,7 +68,7 @@ fn gateway() -> Gateway {
 
 async fn start_site(node: Node) -> TestSite {
     node.spawn_entities(Hall::entities()).await.unwrap();
-    spawn_presence(&node).await.unwrap();
+    gateway().spawn_presence(&node).await.unwrap();
     TestSite::on(node, |_| {}).await.with_gateway(gateway()).await
 }
 

@@ -33,6 +33,7 @@ use crate::addresses::AddressPermit;
 use crate::auth::{authenticate, invalid_token, time_left};
 use crate::buffers::CountedConnection;
 use crate::calls::ClientCall;
+use crate::connections::ConnectionBytes;
 use crate::error::{ClientFailure, ClientResult};
 use crate::memory::AnonymousBytes;
 use crate::origins::ListedOrigins;
@@ -119,6 +120,7 @@ async fn upgrade(
     let upgraded = upgraded.ok_or_else(|| ClientFailure::invalid("the request is no upgrade"))?;
     // Behind a proxy, the socket counts for the address of its client through the permit of this request.
     let address_permit = head.extensions.remove::<Arc<AddressPermit>>();
+    let connection_permit = head.extensions.remove::<Arc<ConnectionBytes>>();
 
     let start = Box::pin(async move {
         let len_max = shared.cx.limits.frame_len_max;
@@ -129,7 +131,7 @@ async fn upgrade(
             .read_buffer_size(READ_BUFFER_LEN)
             .write_buffer_size(WRITE_BUFFER_LEN);
         let socket = WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await;
-        Some(SocketSession::new(shared, socket, permit, refusal))
+        Some(SocketSession::new(shared, socket, permit, connection_permit, refusal))
     });
     tokio::spawn(async move {
         // The start is boxed, so that an idle socket has no memory for it.

@@ -118,6 +118,7 @@ mod buffers;
 mod builder;
 mod calls;
 mod config;
+mod connections;
 mod error;
 mod guests;
 #[cfg(any(test, feature = "test-util"))]

@@ -11,6 +11,7 @@ use macula_workload::{Node, Result};
 use parking_lot::Mutex;
 
 use crate::addresses::{AddressLimits, AddressUsage};
+use crate::connections::ConnectionBudget;
 use crate::proxy::TrustedProxies;
 use crate::server::{GatewayCertificate, GatewayServer, bind};
 
@@ -42,6 +43,7 @@ pub fn serve(node: &Node, router: Router, address: impl Into<String>) -> Serve {
         address: address.into(),
         tls: None,
         limits: AddressLimits::default(),
+        connection_memory_len_max: None,
         proxies: Vec::new(),
         proxy_hops_max: usize::MAX,
         address_header: "x-forwarded-for".to_owned(),
@@ -59,6 +61,7 @@ pub struct Serve {
     address: String,
     tls: Option<(PathBuf, PathBuf)>,
     limits: AddressLimits,
+    connection_memory_len_max: Option<usize>,
     proxies: Vec<String>,
     proxy_hops_max: usize,
     address_header: String,
@@ -84,6 +87,14 @@ impl Serve {
     #[doc(alias = "rate limit")]
     pub fn address_rate_max(mut self, requests: u32) -> Self {
         self.limits.rate_max = Some(requests);
+        self
+    }
+
+    /// Limits the memory of HTTP connections, and of sockets before their token is accepted, in bytes. Each counts 64 KiB.
+    ///
+    /// The default is an eighth of the memory that the process can use. At the limit, a new connection waits, and an idle one is closed.
+    pub const fn connection_memory_len_max(mut self, len: usize) -> Self {
+        self.connection_memory_len_max = Some(len);
         self
     }
 
@@ -114,6 +125,7 @@ impl Serve {
         let proxies = TrustedProxies::new(&self.proxies, &self.address_header)?;
         let proxies = proxies.with_hops_max(self.proxy_hops_max)?;
         let addresses = AddressUsage::new(self.limits)?;
+        let budget = ConnectionBudget::new(self.connection_memory_len_max)?;
         let certificate =
             self.tls.map(|(chain, key)| GatewayCertificate::open(chain, key)).transpose()?;
 
@@ -127,6 +139,7 @@ impl Serve {
             drain: self.node.drain_signal().clone(),
             proxies,
             addresses,
+            budget,
         });
 
         let name = format!("gateway-{}", address.port());

@@ -17,6 +17,7 @@ use macula_workload::User;
 use parking_lot::Mutex;
 
 use crate::config::Limits;
+use crate::connections::CONNECTION_LEN;
 use crate::error::ClientFailure;
 use crate::metrics::MEMORY;
 
@@ -28,12 +29,6 @@ const MODEST_PART: usize = 64;
 
 /// Part of the node's limit that all sockets share whose users are unknown.
 const ANONYMOUS_PART: usize = 16;
-
-/// Length up to which a socket counts nothing before its user is known, in bytes. That is enough for a token of 16 KiB.
-///
-/// Strangers could fill any budget for these bytes, and so refuse all sign-ins. The limits of connections bound them, as they
-/// bound the head of an HTTP request, which can be as long.
-const UNCOUNTED_LEN_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(crate) struct GatewayMemory {
@@ -94,7 +89,9 @@ pub(crate) struct OwnBytes {
     user: UserBytes,
 }
 
-/// Bytes of a socket whose user is unknown. Beyond [`UNCOUNTED_LEN_MAX`], they count for the node until this is dropped.
+/// Bytes of a socket whose user is unknown. Beyond [`CONNECTION_LEN`], they count for the node until this is dropped.
+///
+/// That length is enough for a token of 16 KiB. The server counts it in a budget that refuses no sign-in.
 #[derive(Debug)]
 pub(crate) struct AnonymousBytes(NodeBytes);
 
@@ -267,7 +264,7 @@ impl AnonymousBytes {
 
     pub(crate) fn resize(&mut self, len: usize) -> Result<(), MemoryRefusal> {
         let old = self.0.len;
-        let new = if len <= UNCOUNTED_LEN_MAX { 0 } else { len };
+        let new = if len <= CONNECTION_LEN { 0 } else { len };
         let max = self.0.gateway.node_len_max;
         if !replace_part(&self.0.gateway.anonymous_len, old, new, max / ANONYMOUS_PART) {
             return Err(MemoryRefusal { limit: "node_memory_len_max", max });

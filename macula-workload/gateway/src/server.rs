@@ -9,8 +9,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
+use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::ConnectInfo;
 use axum::response::{IntoResponse as _, Response};
+use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -29,6 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_io_timeout::TimeoutWriter;
 
 use crate::addresses::{AddressPermit, AddressUsage};
+use crate::connections::{CONNECTION_LEN, ConnectionBudget, ConnectionBytes, DISPLACEMENT_GRACE};
 use crate::error::{ClientFailure, ClientResult};
 use crate::http::{GatewayRejection, READ_TIMEOUT};
 use crate::proxy::TrustedProxies;
@@ -42,9 +45,6 @@ const BACKLOG: i32 = 4_096;
 
 /// Size of a socket's buffer in the kernel, in bytes. With megabytes, a slow client would get old versions instead of skipping them.
 const SEND_BUFFER_LEN: usize = 128 << 10;
-
-/// Maximum length of the head of a request, in bytes.
-const HEAD_LEN_MAX: usize = 64 << 10;
 
 /// Time after which a connection without a request is closed. Load balancers keep theirs for a minute.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
@@ -84,6 +84,7 @@ pub(crate) struct GatewayServer {
     pub(crate) drain: DrainSignal,
     pub(crate) proxies: TrustedProxies,
     pub(crate) addresses: Arc<AddressUsage>,
+    pub(crate) budget: Arc<ConnectionBudget>,
 }
 
 impl GatewayServer {
@@ -158,17 +159,23 @@ impl GatewayServer {
 
         // A silent connection gets no buffers.
         timeout(READ_TIMEOUT, socket.readable()).await??;
+        let permit = self.budget.take().await?;
 
         let refusal = admission.as_ref().err().cloned();
         let stream = LingeringStream::new(socket, admission.unwrap_or_default());
         let Some(certificate) = &self.certificate else {
-            return self.requests(stream, peer, refusal).await;
+            return self.requests(stream, peer, refusal, permit).await;
         };
 
         // Boxed, so that a connection without TLS has no memory for it.
         Box::pin(async {
-            let stream = timeout(READ_TIMEOUT, certificate.acceptor().accept(stream)).await??;
-            self.requests(stream, peer, refusal).await
+            let acceptor = certificate.acceptor();
+            let stream = tokio::select! {
+                biased;
+                stream = timeout(READ_TIMEOUT, acceptor.accept(stream)) => stream??,
+                () = permit.displaced(|| false) => return Ok(()),
+            };
+            self.requests(stream, peer, refusal, permit).await
         })
         .await
     }
@@ -179,6 +186,7 @@ impl GatewayServer {
         stream: impl AsyncRead + AsyncWrite + Send + 'static,
         peer: SocketAddr,
         refusal: Option<ClientFailure>,
+        permit: Arc<ConnectionBytes>,
     ) -> io::Result<()> {
         let _hold = self.drain.hold("gateway requests");
         let began = TokioClock.now();
@@ -187,12 +195,23 @@ impl GatewayServer {
         stream.set_timeout(Some(WRITE_TIMEOUT));
         let stream = TokioIo::new(Box::pin(stream));
 
-        let service = service_fn(|request| self.respond(request, peer, refusal.clone()));
+        // A request has a clone of this from the start of its handler until the connection has taken the whole response.
+        let activity = Arc::new(());
+        let is_busy = || Arc::strong_count(&activity) > 1;
+        let service = service_fn(|request: Request<Incoming>| async {
+            let mut request = request;
+            let active = Arc::clone(&activity);
+            // A WebSocket takes this permit from its request, and keeps it until its user is known.
+            request.extensions_mut().insert(Arc::clone(&permit));
+            let response = self.respond(request, peer, refusal.clone()).await;
+            response.map(|response| response.map(|body| holding(body, active)))
+        });
+
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
             .header_read_timeout(IDLE_TIMEOUT)
-            .max_buf_size(HEAD_LEN_MAX)
+            .max_buf_size(CONNECTION_LEN)
             .keep_alive(refusal.is_none());
         let mut connection = pin!(builder.serve_connection(stream, service).with_upgrades());
 
@@ -203,9 +222,21 @@ impl GatewayServer {
         tokio::select! {
             biased;
             served = connection.as_mut() => return served.map_err(io::Error::other),
-            () = drained => connection.as_mut().graceful_shutdown(),
+            () = drained => {
+                connection.as_mut().graceful_shutdown();
+                return connection.await.map_err(io::Error::other);
+            }
+            () = permit.displaced(is_busy) => connection.as_mut().graceful_shutdown(),
         }
-        connection.await.map_err(io::Error::other)
+
+        // An idle connection ends at once. One with a part of a request, or with an unread response, would not end by itself.
+        loop {
+            match timeout(DISPLACEMENT_GRACE, connection.as_mut()).await {
+                Ok(served) => return served.map_err(io::Error::other),
+                Err(_elapsed) if is_busy() => {}
+                Err(elapsed) => return Err(elapsed.into()),
+            }
+        }
     }
 
     async fn respond(
@@ -242,6 +273,14 @@ impl GatewayServer {
         request.extensions_mut().insert(Arc::clone(&permit));
         Ok(Some(permit))
     }
+}
+
+/// Returns a body that keeps a value until it is dropped. Unlike a mapping of the frames, this keeps the known length.
+fn holding(body: Body, value: Arc<()>) -> impl HttpBody<Data = Bytes, Error = axum::Error> {
+    body.map_err(move |error| {
+        let _held = &value;
+        error
+    })
 }
 
 pub(crate) struct GatewayCertificate {

@@ -30,6 +30,7 @@ use self::streams::{SocketStreams, StreamClient};
 use crate::auth::{authenticate, invalid_token};
 use crate::buffers::CountedConnection;
 use crate::calls::ClientCall;
+use crate::connections::ConnectionBytes;
 use crate::error::{ClientFailure, ClientResult};
 use crate::memory::{OwnBytes, UserMemory};
 use crate::metrics::CLOSED;
@@ -55,6 +56,8 @@ pub(crate) struct SocketSession {
     shared: Arc<Shared>,
     socket: WebSocketStream<CountedConnection>,
     permit: UsagePermit,
+    /// Memory of the socket until the user is known. `None` afterwards, and on a server of the program.
+    connection_permit: Option<Arc<ConnectionBytes>>,
     /// `None` until the user is known.
     memory: Option<Arc<UserMemory>>,
     /// `None` until the user is known.
@@ -102,6 +105,7 @@ impl SocketSession {
         shared: Arc<Shared>,
         socket: WebSocketStream<CountedConnection>,
         permit: UsagePermit,
+        connection_permit: Option<Arc<ConnectionBytes>>,
         refusal: Option<ClientFailure>,
     ) -> Box<Self> {
         let now = TokioClock.now();
@@ -110,6 +114,7 @@ impl SocketSession {
             shared,
             socket,
             permit,
+            connection_permit,
             memory: None,
             entry: None,
             machine: ClientConnection::new(now, limits),
@@ -426,6 +431,7 @@ impl SocketSession {
             let memory = self.shared.memory.of_user(user);
             self.socket.get_mut().assign(&memory)?;
             self.memory = Some(memory);
+            self.connection_permit = None;
         }
         Ok(())
     }

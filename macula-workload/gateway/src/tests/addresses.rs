@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use axum::http::HeaderMap;
 use macula_workload::ErrorCode;
 use serde_json::Value;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tungstenite::client::ClientRequestBuilder;
 
 use super::http::post;
-use super::program::TestSite;
-use super::{assert_error, assert_has, until};
+use super::program::{TestSite, WAIT};
+use super::{WAIT_MAX, assert_error, assert_has, until};
 use crate::Serve;
 use crate::addresses::{AddressLimits, AddressUsage};
 use crate::proxy::TrustedProxies;
@@ -45,6 +45,39 @@ async fn silent_and_upgraded_connections_count_for_their_address() {
 
     drop(upgraded);
     until("the place is free", async || site.socket().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn unfinished_head_is_displaced_at_the_limit_of_memory_and_a_running_request_is_not() {
+    let site = site_with(|serve| serve.connection_memory_len_max(128 << 10)).await;
+    let running = post(&site, WAIT, "ada", "", "\"x\"");
+    let others = async {
+        until("the request runs", async || site.shared.usage.calls.total() == 1).await;
+        let mut stranger = site.stream().await;
+        stranger.write_all(b"GET /client.js HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+        stranger.read_u8().await.unwrap();
+        stranger.write_all(b"GET / HTTP/1.1\r\ncookie: ").await.unwrap();
+
+        let _member = site.client("bob").await;
+        let mut rest = Vec::new();
+        let closed = tokio::time::timeout(WAIT_MAX, stranger.read_to_end(&mut rest)).await;
+        assert!(closed.is_ok(), "the stranger keeps its memory");
+        site.gate.add_permits(1);
+    };
+    let (response, ()) = tokio::join!(running, others);
+    assert_has!(response, {"status": 200});
+}
+
+#[tokio::test]
+async fn socket_holds_the_memory_of_its_connection_only_until_its_token() {
+    let site = site_with(|serve| serve.connection_memory_len_max(64 << 10)).await;
+    let _member = site.client("ada").await;
+    let _stranger = site.socket().await.unwrap();
+    assert_eq!(site.shared.usage.connections.total(), 2);
+
+    // The next connection is served once the stranger's time for a token is over.
+    assert_has!(sign_in(&site, "192.0.2.1").await, {"status": 401});
+    assert_eq!(site.shared.usage.connections.total(), 1);
 }
 
 #[tokio::test]
@@ -85,6 +118,7 @@ async fn invalid_proxy_header_or_limit_fails_the_start() {
         (serve().proxy_hops_max(0), "proxy_hops_max"),
         (serve().address_connections_max(0), "address_connections_max"),
         (serve().address_rate_max(0), "address_rate_max"),
+        (serve().connection_memory_len_max(1), "connection_memory_len_max"),
     ] {
         let error = server.await.unwrap_err();
         assert!(

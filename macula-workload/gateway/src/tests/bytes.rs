@@ -121,7 +121,8 @@ fn view_that_grows_ends_only_for_the_user_who_cannot_hold_it() {
     with_little_memory(async |site| {
         put(site, "large", 60 * KIB).await;
         put(site, "growing", 1).await;
-        let (mut greedy, mut modest) = (site.client("eve").await, site.client("ada").await);
+        let mut greedy = site.client("eve").await;
+        let mut modest = site.client("ada").await;
         assert_has!(greedy.open(PART, "large").await, {"type": "value"});
         assert_has!(greedy.open(PART, "growing").await, {"type": "value"});
         let mut view = modest.open(PART, "growing").await["value"].take();
@@ -145,7 +146,8 @@ async fn refused_view_frees_its_value_although_its_client_reads_nothing() {
     let mut writer = site.client("ada").await;
     let memory = site.shared.memory.of_user(&User::new("eve").unwrap());
     let client = ViewClient { revision: ProtocolRevision::LATEST, memory };
-    let (table, to) = (ViewTable::default(), EntityAddress::new("list", "a").unwrap());
+    let table = ViewTable::default();
+    let to = EntityAddress::new("list", "a").unwrap();
     let stream = table.open(&site.node, &site.shared.cx.limits, to, ListItems, client);
     let mut frames = stream.unwrap().frames;
     assert!(frames.next().await.unwrap().has_value());

@@ -8,6 +8,7 @@ use super::client::{TestClient, TestStream};
 use super::program::{SECRET, TestSite, WAIT, simulate};
 use super::{SECOND, assert_error, assert_has, until};
 use crate::addresses::{AddressLimits, AddressUsage};
+use crate::connections::ConnectionBudget;
 use crate::proxy::TrustedProxies;
 use crate::server::GatewayServer;
 
@@ -160,10 +161,12 @@ fn unread_response_counts_as_a_call_until_its_connection_is_closed() {
             drain: site.node.drain_signal().clone(),
             proxies: TrustedProxies::new(&[], "forwarded").unwrap(),
             addresses: AddressUsage::new(AddressLimits::default()).unwrap(),
+            budget: ConnectionBudget::new(None).unwrap(),
         };
+        let permit = server.budget.take().await.unwrap();
         let (mut client, stream) = tokio::io::duplex(1 << 10);
         let connection =
-            site.runtime.spawn(async move { server.requests(stream, address, None).await });
+            site.runtime.spawn(async move { server.requests(stream, address, None, permit).await });
 
         let body = json!("x".repeat(9_998));
         let head = "authorization: Bearer ada\r\ncontent-length: 10000";

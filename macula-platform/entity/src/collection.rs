@@ -9,6 +9,7 @@ mod link;
 mod log;
 mod map;
 mod scope;
+mod stored_entries;
 
 pub use key::EntityMapKey;
 pub(crate) use link::WatchedLinks;
@@ -17,3 +18,4 @@ pub use log::{EntityLog, EntityLogRange, locate_log};
 pub use map::{EntityMap, EntityMapRange};
 pub(crate) use scope::TurnCollections;
 pub use scope::store_collections;
+pub use stored_entries::{forget_stored_entries, keep_stored_entries, noticing_entries};

@@ -115,6 +115,7 @@ pub use {
     address::{QUEUE_KIND, check_identifier, check_name},
     client::follow::EncodedFollower,
     collection::{decode_for_projection, locate_log, with_references},
+    collection::{forget_stored_entries, keep_stored_entries, noticing_entries},
     job_output::{read_job_output, serve_job_output},
     operator::projections::{ProjectionName, embedded_projections},
     operator::unhosted_call::UnhostedCall,

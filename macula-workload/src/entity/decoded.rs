@@ -1,14 +1,20 @@
 //! Decoded copy of a state, which an entity's actor keeps between its turns.
 //!
 //! A change is found by encoding the value before and after a handler. That holds for a method with `&self` too, because no
-//! trait tells whether a type has a lock, a cell or an atomic. Only a kind that declares its reads pure saves these encodings.
+//! trait tells whether a type has a lock, a cell or an atomic. Only a kind that declares its reads pure saves some of these encodings.
 
 use bytes::Bytes;
 use macula_core::wire;
-use macula_platform::entity::{EntityAddress, Error, VersionedState, store_collections};
+use macula_platform::entity::{
+    EntityAddress, Error, VersionedState, forget_stored_entries, keep_stored_entries,
+    noticing_entries, store_collections,
+};
 
 use super::request::Entity;
 use super::versions::StateCodecError;
+
+/// Length of a state for which a pure read pays, in bytes. A longer state is compared only after as many reads as pay for it.
+const COMPARED_PER_READ_LEN: usize = 4 << 10;
 
 /// Access of a request to its state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,15 +35,39 @@ pub(super) struct DecodedState<E> {
     lent: Option<StateAccess>,
     /// Names of the requests that have read this value and left it unchanged, if the kind declares its reads pure.
     pure_reads: Vec<&'static str>,
+    /// Number of such reads since the value was last compared.
+    unchecked_reads: usize,
+    /// True if collections may hold the stored bytes of their entries.
+    has_stored_entries: bool,
 }
 
 impl<E: Entity> DecodedState<E> {
     pub(super) fn new(address: &EntityAddress, stored: Option<Bytes>) -> Result<Self, Error> {
-        let value = match &stored {
-            Some(bytes) => decode_state(address, bytes)?,
-            None => E::default(),
-        };
-        Ok(Self { value, stored, baseline: None, lent: None, pure_reads: Vec::new() })
+        let (value, has_entries) = noticing_entries(|| match &stored {
+            Some(bytes) => decode_state(address, bytes),
+            None => Ok(E::default()),
+        });
+        let value = value?;
+
+        // A conversion to another version keeps no unknown field.
+        let before = stored.as_deref().map(VersionedState::parse);
+        if has_entries
+            && let Some(before) = before
+            && before.version == E::state_versions().current()
+        {
+            keep_stored_entries(before.value, &|| wire::encode(&value))
+                .map_err(|error| unencodable(address, &error))?;
+        }
+
+        Ok(Self {
+            value,
+            stored,
+            baseline: None,
+            lent: None,
+            pure_reads: Vec::new(),
+            unchecked_reads: 0,
+            has_stored_entries: has_entries,
+        })
     }
 
     /// Returns true if the value belongs to these bytes of the host.
@@ -56,8 +86,8 @@ impl<E: Entity> DecodedState<E> {
 
     /// Returns the value for a handler.
     pub(super) fn lend(&mut self, access: StateAccess) -> Result<&mut E, StateCodecError> {
-        // The first read of each type is compared although it is declared pure, so that a wrong declaration shows at once.
-        if matches!(access, StateAccess::Shared(name) if self.pure_reads.contains(&name)) {
+        if matches!(access, StateAccess::Shared(request) if self.is_trusted_read(request)) {
+            self.unchecked_reads += 1;
             return Ok(&mut self.value);
         }
 
@@ -67,6 +97,13 @@ impl<E: Entity> DecodedState<E> {
             self.baseline = Some(share_buffer(encoded, self.stored.as_ref()));
         }
         Ok(&mut self.value)
+    }
+
+    /// Returns true if a read is not compared. The first one of each type is, so that a wrong declaration shows at once.
+    fn is_trusted_read(&self, request: &'static str) -> bool {
+        let paid_len = (self.unchecked_reads + 1) * COMPARED_PER_READ_LEN;
+        self.pure_reads.contains(&request)
+            && paid_len < self.baseline.as_ref().map_or(0, Bytes::len)
     }
 
     /// Returns the bytes to store, if the value has changed. With `overwrites`, nothing of the stored bytes is kept.
@@ -84,7 +121,12 @@ impl<E: Entity> DecodedState<E> {
             return Ok(None);
         }
 
+        if overwrites && self.has_stored_entries {
+            forget_stored_entries(&|| wire::encode(&self.value))?;
+        }
         let encoded = store_collections(|| wire::encode(&self.value))?;
+        // This comes before the comparison, because `Some(None)` has the bytes of `None`.
+        wire::check_options(&self.value, &encoded)?;
         if self.baseline.as_ref() == Some(&encoded) && !overwrites {
             return Ok(None);
         }
@@ -124,9 +166,15 @@ impl<E: Entity> DecodedState<E> {
             return Ok(!is_unchanged);
         }
         if !is_unchanged {
-            return Err(StateCodecError::ImpureRead(request));
+            return Err(match self.unchecked_reads {
+                0 => StateCodecError::ImpureRead(request),
+                _ => StateCodecError::ImpureReads(self.pure_reads.join(", ")),
+            });
         }
-        self.pure_reads.push(request);
+        self.unchecked_reads = 0;
+        if !self.pure_reads.contains(&request) {
+            self.pure_reads.push(request);
+        }
         Ok(false)
     }
 

@@ -366,6 +366,7 @@ impl Node {
             projections: entities.projections,
             private: entities.private,
             normal_forms: entities.normal_forms,
+            warned_fields: BTreeSet::new().into(),
             backoff: entities.backoff,
             provided: entities.provided.into(),
         };

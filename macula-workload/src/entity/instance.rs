@@ -9,15 +9,21 @@ use futures_util::future::BoxFuture;
 use macula_core::supervision::Backoff;
 use macula_core::wire;
 use macula_platform::entity::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRuntime, EntityTurn, Error,
-    Projection, REPLY_LIMITS, StateLabels, TurnOutcome, with_references,
+    EntityAddress, EntityBehavior, EntityInstance, EntityMessage, EntityRuntime,
+    EntityRuntimeInternals as _, EntityTurn, Error, Projection, REPLY_LIMITS, StateLabels,
+    TurnOutcome, with_references,
 };
+use parking_lot::Mutex;
 
 use super::context::{EntityContext, ProvidedValues};
 use super::cron::unwrap_tick;
 use super::decoded::{DecodedState, StateAccess, decode_state, unencodable};
 use super::labels::KindLabels;
 use super::request::{self, Entity, Request, STATE_REQUEST};
+use super::versions::StateCodecError;
+
+/// Maximum number of the unknown fields of a kind that get a warning each.
+const WARNED_FIELDS_MAX: usize = 64;
 
 /// Function that decodes a request, handles it, and encodes the reply.
 pub(super) type RequestFn<E> = for<'a> fn(
@@ -72,6 +78,8 @@ pub(super) struct KindHandlers<E> {
     pub(super) projections: Vec<Projection>,
     pub(super) backoff: Backoff,
     pub(super) provided: ProvidedValues,
+    /// Unknown fields that have followed the position of a list's element.
+    pub(super) warned_fields: Mutex<BTreeSet<String>>,
 }
 
 impl<E> KindHandlers<E> {
@@ -100,6 +108,27 @@ impl<E> KindHandlers<E> {
             )));
         }
         Ok(handler)
+    }
+
+    /// Decides about a change that has matched an element of a list by its position, although it has an unknown field.
+    ///
+    /// Beside another version, the field is probably in use, and a refusal ends with the deploy. Otherwise the program has
+    /// probably removed the field, and a refusal would never end.
+    fn admit_uncertain_element(&self, address: &EntityAddress, field: String) -> Result<(), Error> {
+        if !self.runtime.has_only_own_version(address.kind()) {
+            return Err(unencodable(address, &StateCodecError::UncertainElement(field)));
+        }
+
+        let mut warned = self.warned_fields.lock();
+        if warned.len() < WARNED_FIELDS_MAX && warned.insert(field.clone()) {
+            tracing::warn!(
+                entity = %address, field,
+                "changed an element of a list that has an unknown field and no `id`, so that field may be dropped or given to \
+                 another element. If a later version needs the field, deploy that version. If none does, call \
+                 `cx.overwrite_state()`, or `remove` the key of an `EntityMap` before the `insert`"
+            );
+        }
+        Ok(())
     }
 }
 
@@ -198,8 +227,12 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             };
 
             let overwrites = *cx.overwrites_state.get_mut();
-            let change = with_references(|| state.take_change(overwrites));
+            let (change, uncertain_field) =
+                wire::matching_by_position(|| with_references(|| state.take_change(overwrites)));
             let change = change.map_err(|error| unencodable(&cx.address, &error))?;
+            if let Some(field) = uncertain_field {
+                kind.admit_uncertain_element(&cx.address, field)?;
+            }
             self.decoded = Some(state);
             Ok(TurnOutcome { reply, state: change, actions: cx.actions.into_inner() })
         })

@@ -27,9 +27,10 @@ pub trait Entity: Default + Serialize + DeserializeOwned + Send + 'static {
     /// True if no request with `&self` changes the stored state, for example through a lock, a cell or an atomic.
     /// `#[entity(pure_reads)]` sets this.
     ///
-    /// By default, the owner encodes the state after each request to look for a change. With this declaration, it does so only for
-    /// the first read of each type after it has loaded an entity, and fails that read if it finds a change. So the cost of
-    /// further reads does not grow with the state, but a change that one of them makes can be lost.
+    /// By default, the owner encodes the state after each request to look for a change. With this declaration, a read fails if the
+    /// owner finds a change. The owner looks after each read of a state of up to 4 KiB. For a larger one, it looks after the first
+    /// read of each type, and then after one of as many reads as the state has such parts. So the average cost of a read does not
+    /// grow with the state, but the change of an unchecked read can be lost.
     const HAS_PURE_READS: bool = false;
 
     /// Returns the version of the state, with the conversions from earlier ones. The default is version 1.

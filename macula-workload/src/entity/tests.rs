@@ -14,6 +14,7 @@ mod following;
 mod kinds;
 mod labels;
 mod large_states;
+mod lossy_types;
 mod projections;
 mod shared_reads;
 mod state;

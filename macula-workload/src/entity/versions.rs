@@ -205,4 +205,12 @@ pub(super) enum StateCodecError {
         "the request {0} has changed it through `&self`, although the kind declares `pure_reads`: take `&mut self`, or remove the declaration"
     )]
     ImpureRead(&'static str),
+    #[error(
+        "this request or one of {0} has changed it through `&self`, although the kind declares `pure_reads`, and that change is not stored: take `&mut self`, or remove the declaration"
+    )]
+    ImpureReads(String),
+    #[error(
+        "an element of a changed list has data in the field {0:?} that this program does not know, and a host of another version may use it. The change does not show whether that element was edited or replaced, so nothing was stored. Try again when all hosts of the kind have one version, or give the elements a unique field `id`. If no version uses the field, drop it with `cx.overwrite_state()`"
+    )]
+    UncertainElement(String),
 }

@@ -1,21 +1,28 @@
 //! Log of an entity.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, Range, RangeBounds};
 
+use bytes::Bytes;
+use macula_core::wire;
 use parking_lot::Mutex;
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{self, DeserializeOwned, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
 use super::link::RowLink;
-use super::scope::{self, CollectionChanges, decode_entry, encode_entry};
+use super::scope::{
+    self, CollectionChanges, check_entry, decode_entry, encode_entry, encode_value,
+};
+use super::stored_entries;
 use crate::error::Error;
 use crate::projection::LogLocation;
 use crate::rows::own::RangeEnd;
-use crate::rows::reference::{CollectionRef, CollectionType, INDEX_MAX, entry_key, index_key};
+use crate::rows::reference::{
+    CollectionRef, CollectionType, INDEX_MAX, entry_key, index_key, split_shifted_log,
+};
 
 /// Sequence in the state of an entity that can grow beyond the size of a state, such as the messages of a chat.
 ///
@@ -36,6 +43,8 @@ struct LogContent<T> {
     indices: Range<u64>,
     /// The newest entries, which have no rows yet.
     tail: VecDeque<T>,
+    /// Stored bytes of those entries, by their indices, if they may have fields which `T` does not know.
+    extended_entries: BTreeMap<u64, Bytes>,
 }
 
 /// Encoding of a log without rows that has dropped entries. Any other log without rows is encoded as its entries alone.
@@ -124,9 +133,16 @@ impl<T> EntityLog<T> {
         EntityLogRange { log: self, indices: start.max(all.start)..end.min(all.end) }
     }
 
+    fn from_state(start: u64, entries: VecDeque<T>) -> Self {
+        if !entries.is_empty() {
+            stored_entries::note_entries();
+        }
+        Self::in_memory(start, entries)
+    }
+
     fn in_memory(start: u64, tail: VecDeque<T>) -> Self {
         let indices = start..start + tail.len() as u64;
-        Self(LogContent { stored: None, indices, tail }.into())
+        Self(LogContent { stored: None, indices, tail, extended_entries: BTreeMap::new() }.into())
     }
 }
 
@@ -206,8 +222,21 @@ impl<T: Serialize + DeserializeOwned> LogContent<T> {
         (self.indices.end - self.tail.len() as u64..).zip(&self.tail)
     }
 
+    /// Returns the entries of the stored log that differ from the encodings of the decoded ones.
+    fn extended_entries_in(&self, stored: &Bytes) -> BTreeMap<u64, Bytes> {
+        let shifted = split_shifted_log(stored).map(|(_, entries)| entries);
+        let entries = shifted.or_else(|| wire::list_elements(stored)).unwrap_or_default();
+
+        let pairs = self.tail().zip(entries);
+        let extended = pairs.filter(|((_, entry), bytes)| !wire::is_all_of(entry, bytes));
+        extended.map(|((index, _), bytes)| (index, stored.slice_ref(bytes))).collect()
+    }
+
     fn changes(&self) -> Result<CollectionChanges, Error> {
-        let write = |(index, entry)| Ok((index_key(index), Some(encode_entry(entry)?)));
+        let write = |(index, entry): (u64, &T)| {
+            let stored = self.extended_entries.get(&index).map(|stored| &**stored);
+            Ok((index_key(index), Some(check_entry(encode_value(entry, stored))?)))
+        };
         Ok(CollectionChanges {
             of: CollectionType::Log,
             start: self.indices.start,
@@ -260,11 +289,20 @@ impl<T> Extend<T> for EntityLog<T> {
 impl<T: Serialize + DeserializeOwned> Serialize for EntityLog<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut content = self.0.lock();
+        if content.stored.is_none()
+            && let Some(step) = stored_entries::next_step()
+        {
+            let extended = step.stored.map(|stored| content.extended_entries_in(&stored));
+            content.extended_entries = extended.unwrap_or_default();
+            return step.marker.serialize(serializer);
+        }
+
         let before = content.stored.as_ref().map(|link| link.reference);
         let stored = scope::store(before, &|| content.changes());
         if let Some(stored) = stored.map_err(ser::Error::custom)? {
             content.stored = Some(RowLink::new(stored));
             content.tail = VecDeque::new();
+            content.extended_entries.clear();
         }
 
         let Range { start, end } = content.indices;
@@ -300,12 +338,18 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for EntityLogVisitor<T> {
         let stored = stored.ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))?;
         let indices = stored.start..stored.end();
         let stored = Some(RowLink::new(stored));
-        Ok(EntityLog(LogContent { stored, indices, tail: VecDeque::new() }.into()))
+        let content = LogContent {
+            stored,
+            indices,
+            tail: VecDeque::new(),
+            extended_entries: BTreeMap::new(),
+        };
+        Ok(EntityLog(content.into()))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, entries: A) -> Result<Self::Value, A::Error> {
         let entries = VecDeque::deserialize(SeqAccessDeserializer::new(entries))?;
-        Ok(EntityLog::in_memory(0, entries))
+        Ok(EntityLog::from_state(0, entries))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, fields: A) -> Result<Self::Value, A::Error> {
@@ -314,6 +358,6 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for EntityLogVisitor<T> {
         if start > INDEX_MAX {
             return Err(de::Error::custom("the start of the log is too large"));
         }
-        Ok(EntityLog::in_memory(start, entries))
+        Ok(EntityLog::from_state(start, entries))
     }
 }

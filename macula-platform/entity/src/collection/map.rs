@@ -2,7 +2,7 @@
 //!
 //! A row is found by the text of its key. After a change of the key's type, each search would miss, and the map would seem to
 //! lack its entries. So a map reports no key as absent, and writes none, until it has checked its type against the stored keys:
-//! by the shape in its reference, or else by its first row.
+//! by the shape in its reference, or else by its first and its last row.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -18,7 +18,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
 use super::key::{self, EntityMapKey, text_of};
 use super::link::RowLink;
-use super::scope::{self, CollectionChanges, check_entry, decode_entry, encode_entry};
+use super::scope::{
+    self, CollectionChanges, check_entry, decode_entry, encode_entry, encode_value,
+};
+use super::stored_entries;
 use crate::error::Error;
 use crate::rows;
 use crate::rows::own::RangeEnd;
@@ -54,7 +57,7 @@ struct MapContent<K, V> {
     changed: BTreeMap<String, Option<(K, V)>>,
     /// Length of the key and the value of each row that these changes replace.
     replaced_lens: Vec<usize>,
-    /// Replaced values that may have fields which `V` does not know, by the texts of their keys.
+    /// Stored values of those entries that may have fields which `V` does not know, by the texts of their keys.
     extended_values: BTreeMap<String, Bytes>,
     /// Row that was read last. A change of an entry usually follows its read, and so needs no second one.
     last_read: Option<ReadRow>,
@@ -223,14 +226,21 @@ where
 }
 
 impl<K: DeserializeOwned, V> EntityMap<K, V> {
-    /// Checks that a search with the type `K` finds the first row, unless the keys are checked already.
+    /// Checks that a search with the type `K` finds the rows at both ends, unless the keys are checked already.
+    ///
+    /// Two types can agree on the low keys and differ on the high ones, as `u128` and `i128` do.
     async fn check_keys(&self, text_of: fn(&K) -> String) -> Result<(), Error> {
         let unchecked = self.0.lock().unchecked_link();
         let Some(link) = unchecked else { return Ok(()) };
 
         let prefix = entry_key(link.reference.id, "");
-        let end = rows::end_of(&prefix);
-        for (text, row) in scope::read_entries(&link, prefix..end, RangeEnd::First, 1).await? {
+        let keys = prefix.clone()..rows::end_of(&prefix);
+        let mut ends = scope::read_entries(&link, keys.clone(), RangeEnd::First, 1).await?;
+        if link.reference.len > 1 {
+            ends.extend(scope::read_entries(&link, keys, RangeEnd::Last, 1).await?);
+        }
+
+        for (text, row) in ends {
             let is_found = wire::decode(&row).is_ok_and(|(key, IgnoredAny)| text_of(&key) == text);
             if !is_found {
                 return Err(Error::Undecodable(format!(
@@ -341,6 +351,24 @@ impl<K, V> MapContent<K, V> {
         if self.are_keys_checked { None } else { self.stored.clone() }
     }
 
+    /// Returns the values of the stored map that differ from the encodings of the decoded ones.
+    fn extended_values_in(&self, stored: &Bytes) -> BTreeMap<String, Bytes>
+    where
+        K: Serialize + DeserializeOwned,
+        V: Serialize,
+    {
+        let entries = wire::map_entries(stored).unwrap_or_default().into_iter();
+        let values: BTreeMap<_, _> =
+            entries.filter_map(|(key, value)| Some((wire::normalize::<K>(key)?, value))).collect();
+
+        let extended = self.changed.iter().filter_map(|(text, entry)| {
+            let (key, value) = entry.as_ref()?;
+            let bytes = values.get(&wire::normal_form(key).ok()?)?;
+            (!wire::is_all_of(value, bytes)).then(|| (text.clone(), stored.slice_ref(bytes)))
+        });
+        extended.collect()
+    }
+
     fn changes(&self) -> Result<CollectionChanges, Error>
     where
         K: Serialize + DeserializeOwned,
@@ -374,7 +402,7 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    let value = wire::encode_over(value, stored_value).map_err(|error| {
+    let value = encode_value(value, Some(stored_value)).map_err(|error| {
         Error::Failed(format!(
             "a value of a map cannot be encoded with the unknown fields of the stored one. To drop those, `remove` the key \
              before the `insert`. Cause: {error}"
@@ -407,6 +435,14 @@ where
 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut content = self.0.lock();
+        if content.stored.is_none()
+            && let Some(step) = stored_entries::next_step()
+        {
+            let extended = step.stored.map(|stored| content.extended_values_in(&stored));
+            content.extended_values = extended.unwrap_or_default();
+            return step.marker.serialize(serializer);
+        }
+
         let before = content.stored.as_ref().map(|link| link.reference);
         let stored = scope::store(before, &|| content.changes());
         if let Some(stored) = stored.map_err(ser::Error::custom)? {
@@ -476,6 +512,9 @@ where
         let entries = std::iter::from_fn(|| entries.next_entry::<K, V>().transpose());
         let entries = entries.collect::<Result<Vec<_>, _>>()?;
         let count = entries.len() as u64;
+        if count > 0 {
+            stored_entries::note_entries();
+        }
 
         let map = EntityMap::from_iter(entries);
         if map.len() < count {

@@ -104,6 +104,7 @@ async fn entity_handles_show_their_address_or_requests() {
         labels: crate::entity::labels::KindLabels::new(),
         projections: Vec::new(),
         normal_forms: [].into(),
+        warned_fields: parking_lot::Mutex::default(),
         backoff: Default::default(),
         runtime: node.entities().clone(),
         handlers: [("Add", add)].into(),

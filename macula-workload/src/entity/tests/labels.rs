@@ -263,7 +263,8 @@ fn two_versions() -> test::MeshBuilder {
 #[test]
 fn search_is_partial_until_a_changed_function_has_labelled_all_states() -> test::Result {
     two_versions().run(async |mesh| {
-        let (new, old) = (mesh.node(0), mesh.node(1));
+        let new = mesh.node(0);
+        let old = mesh.node(1);
         old.spawn_entities(heavy_parcels(100)).await?;
         store_beyond_the_sample(&old).await;
 
@@ -279,7 +280,8 @@ fn search_is_partial_until_a_changed_function_has_labelled_all_states() -> test:
 #[test]
 fn label_with_a_version_stays_complete_in_a_deploy() -> test::Result {
     two_versions().run(async |mesh| {
-        let (new, old) = (mesh.node(0), mesh.node(1));
+        let new = mesh.node(0);
+        let old = mesh.node(1);
         old.spawn_entities(heavy_parcels(50).label_version("heavy", 0)).await?;
         set(&old, "z", "", 70).await?;
         let find = async || new.find::<Parcel>("heavy").await.unwrap();

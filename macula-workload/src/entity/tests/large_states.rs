@@ -58,11 +58,11 @@ async fn pure_read_encodes_no_state_and_keeps_it_after_a_failure() {
     diary.resize(1).await.unwrap();
 
     // After a replacement, the next request is the first one of its state.
-    let state = wire::encode(&serde_json::json!({ "lines": ["a", "b", "c", "d"] })).unwrap();
+    let state = wire::encode(&serde_json::json!({ "lines": ["x".repeat(100_000)] })).unwrap();
     let address = EntityAddress::new("diary", "a").unwrap();
     node.entities().repair(&address, EntityRepair::ReplaceState(state)).await.unwrap();
 
-    // Only that read is compared with the state before it.
+    // That read is compared with the state before it, and the next few are not.
     assert_eq!(diary.counts(false).await, Ok([0, 1]));
     assert_eq!(diary.counts(false).await, Ok([1, 2]));
     diary.counts(true).await.unwrap_err();
@@ -116,6 +116,40 @@ async fn read_that_is_wrongly_declared_pure_fails() {
         assert_eq!(hits.count().await, Ok(0));
         assert_contains(hits.hit().await.unwrap_err(), "Hit has changed it through `&self`");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn later_read_that_is_wrongly_declared_pure_is_found() {
+    #[derive(Default, Serialize, Deserialize)]
+    struct Poster {
+        text: String,
+        likes: AtomicU32,
+    }
+
+    #[entity(kind = "poster", pure_reads, crate = crate)]
+    impl Poster {
+        async fn write(&mut self, len: usize) {
+            self.text = "x".repeat(len);
+        }
+
+        async fn view(&self, likes: u32) {
+            self.likes.fetch_add(likes, Relaxed);
+        }
+    }
+
+    let node = Node::start().await.unwrap();
+    node.spawn_entities(Poster::entities()).await.unwrap();
+    let poster = node.entity::<Poster>("a");
+    poster.write(4_000).await.unwrap();
+    poster.view(0).await.unwrap();
+    assert_contains(poster.view(1).await.unwrap_err(), "View has changed it through `&self`");
+
+    // This state is compared after each third read.
+    poster.write(10_000).await.unwrap();
+    for likes in [0, 1, 0] {
+        poster.view(likes).await.unwrap();
+    }
+    assert_contains(poster.view(0).await.unwrap_err(), "that change is not stored");
 }
 
 #[tokio::test(start_paused = true)]

@@ -207,19 +207,29 @@ impl Orders {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn element_of_a_list_gets_no_unknown_fields_of_the_one_that_it_replaces() {
-    let node = Node::start().await.unwrap();
-    node.spawn_entities(Orders::entities()).await.unwrap();
-    let paid = json!({ "open": [{ "item": "tea", "count": 1, "paid": true }] });
-    replace(&node, paid.clone()).await.unwrap();
+#[test]
+fn element_of_a_list_gets_no_unknown_fields_of_the_one_that_it_replaces() -> test::Result {
+    let two_versions = LocalMesh::simulated(2)
+        .voters(1)
+        .config(|index, config| config.entities.version = Some(index.to_string()));
+    two_versions.run(async |mesh| {
+        let node = mesh.node(0);
+        mesh.node(1).spawn_entities(Orders::entities()).await?;
+        node.spawn_entities(Orders::entities()).await?;
+        let hosts = async || node.entities().placement().await.unwrap().kinds[0].hosts.len();
+        mesh.until(hosts, |count| *count == 2).await?;
 
-    let orders = node.entity::<Orders>("a");
-    let refused = orders.replace_last(false).await.unwrap_err();
-    assert_contains(&refused, "\"paid\"");
-    assert_contains(&refused, "overwrite_state");
-    assert_eq!(stored(&node).await, paid);
+        let paid = json!({ "open": [{ "item": "tea", "count": 1, "paid": true }] });
+        replace(&node, paid.clone()).await.unwrap();
 
-    orders.replace_last(true).await.unwrap();
-    assert_eq!(stored(&node).await, json!({ "open": [{ "item": "jam", "count": 1 }] }));
+        let orders = node.entity::<Orders>("a");
+        let refused = orders.replace_last(false).await.unwrap_err();
+        assert_contains(&refused, "\"paid\"");
+        assert_contains(&refused, "overwrite_state");
+        assert_eq!(stored(&node).await, paid);
+
+        orders.replace_last(true).await?;
+        assert_eq!(stored(&node).await, json!({ "open": [{ "item": "jam", "count": 1 }] }));
+        Ok(())
+    })
 }

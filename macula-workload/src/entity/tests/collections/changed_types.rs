@@ -25,6 +25,22 @@ impl EntityMapKey for Nickname {
     }
 }
 
+/// Key of 128 bits, whose high part has the sign of its type.
+#[derive(Serialize, Deserialize)]
+struct WideKey<T>(T);
+
+impl EntityMapKey for WideKey<u128> {
+    fn write_key(&self, key: &mut String) {
+        u64::try_from(self.0 >> 64).unwrap().write_key(key);
+    }
+}
+
+impl EntityMapKey for WideKey<i128> {
+    fn write_key(&self, key: &mut String) {
+        i64::try_from(self.0 >> 64).unwrap().write_key(key);
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct EarlierProfile {
     visits: u32,
@@ -46,6 +62,8 @@ struct Club {
     by_small_number: EntityMap<i8, String>,
     by_name: EntityMap<String, String>,
     by_nickname: EntityMap<Nickname, String>,
+    by_unsigned: EntityMap<WideKey<u128>, ()>,
+    by_signed: EntityMap<WideKey<i128>, ()>,
     profiles: EntityMap<String, Profile>,
     earlier_profiles: EntityMap<String, EarlierProfile>,
     log: EntityLog<String>,
@@ -65,6 +83,8 @@ impl Club {
     async fn fill(&mut self) -> Result<()> {
         self.by_number.insert(42, "banned".to_owned()).await?;
         self.by_name.insert("Ada".to_owned(), "banned".to_owned()).await?;
+        self.by_unsigned.insert(WideKey(0), ()).await?;
+        self.by_unsigned.insert(WideKey(u128::MAX), ()).await?;
         self.log.push("founded".to_owned());
 
         let profile = Profile { visits: 1, city: "Bern".to_owned(), is_banned: true };
@@ -89,6 +109,10 @@ impl Club {
 
     async fn role_of_small_number(&self, number: i8) -> Result<Option<String>> {
         Ok(self.by_small_number.get(&number).await?)
+    }
+
+    async fn has_negative_key(&self) -> Result<bool> {
+        Ok(self.by_signed.get(&WideKey(-1)).await?.is_some())
     }
 
     async fn first_number(&self) -> Result<Option<u64>> {
@@ -191,6 +215,14 @@ async fn own_type_of_keys_fails_if_it_writes_the_stored_keys_differently() {
     host.replace(json!({ "by_nickname": host.reference("by_name").await })).await.unwrap();
 
     assert_contains(host.club.role_of_nickname("Ada".to_owned()).await.unwrap_err(), ADVICE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_type_of_keys_fails_if_it_writes_only_the_high_keys_differently() {
+    let host = ClubHost::start().await;
+    host.replace(json!({ "by_signed": host.reference("by_unsigned").await })).await.unwrap();
+
+    assert_contains(host.club.has_negative_key().await.unwrap_err(), ADVICE);
 }
 
 #[test]

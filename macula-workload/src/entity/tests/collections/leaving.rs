@@ -156,19 +156,15 @@ async fn assert_refused(exits: &[BasketExit]) {
 
 #[tokio::test(start_paused = true)]
 async fn request_that_encodes_a_stored_collection_fails_and_keeps_it() {
-    use BasketExit::{
-        Call, Job, Json, Message, MessageWithIgnoredError, Publication, Reminder, Reply,
-    };
-
     assert_refused(&[
-        Message,
-        MessageWithIgnoredError,
-        Reminder,
-        Job,
-        Publication,
-        Call,
-        Reply,
-        Json,
+        BasketExit::Message,
+        BasketExit::MessageWithIgnoredError,
+        BasketExit::Reminder,
+        BasketExit::Job,
+        BasketExit::Publication,
+        BasketExit::Call,
+        BasketExit::Reply,
+        BasketExit::Json,
     ])
     .await;
 }

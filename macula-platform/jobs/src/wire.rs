@@ -130,7 +130,7 @@ pub(crate) struct EnqueueReply {
     /// Number of the first job. The others follow it.
     pub(crate) first_id: u64,
     pub(crate) skipped: Vec<SkippedJob>,
-    /// Reasons of the refusals, by index. Release 0.3.0 does not know them, and refuses only in a full queue.
+    /// Reasons of the refusals, by index. A job without one has not fitted into the commit, and can be sent again.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) refusals: BTreeMap<usize, EnqueueRefusal>,
 }
@@ -281,7 +281,9 @@ impl EnqueueReply {
     pub(crate) fn error(&self, queue: &str, index: usize) -> Error {
         match self.refusals.get(&index) {
             Some(refusal) => refusal.error(queue),
-            None => full(queue, "`bytes_max`"),
+            None => Error::Overloaded(format!(
+                "the batch for the queue {queue:?} repeats too many long jobs of entities, so this one is not accepted: enqueue it again"
+            )),
         }
     }
 }
@@ -289,7 +291,9 @@ impl EnqueueReply {
 impl EnqueueRefusal {
     pub(crate) fn error(self, queue: &str) -> Error {
         match self {
-            Self::Full(bytes_max) => full(queue, &format!("`bytes_max` of {bytes_max} bytes")),
+            Self::Full(bytes_max) => Error::Full(format!(
+                "the queue {queue:?} has reached its `bytes_max` of {bytes_max} bytes: add workers, or delete dead letters"
+            )),
             Self::Conflict => Error::Conflict(format!(
                 "the queue {queue:?} has got this idempotency key with another job: give each job its own key"
             )),
@@ -517,11 +521,4 @@ pub(crate) fn check_body(what: &str, body: &[u8]) -> Result<(), Error> {
     // A report adds two levels.
     limits.depth_max -= 2;
     validate(body, &limits).map_err(|error| Error::Invalid(format!("{what} is refused: {error}")))
-}
-
-/// Returns the error for a job that does not fit.
-fn full(queue: &str, limit: &str) -> Error {
-    Error::Full(format!(
-        "the queue {queue:?} has reached its {limit}: add workers, or delete dead letters"
-    ))
 }

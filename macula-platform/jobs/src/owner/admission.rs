@@ -7,8 +7,9 @@ use macula_platform_entity::Error;
 
 use super::lifecycle::admit;
 use super::txn::{JobMove, QueueRow, QueueTxn, ROW_KEY_LEN, lower_to};
+use super::uniqueness::{self, JobSharing};
 use super::view::{MissingRows, StepStop};
-use super::{cancellation, early_cancels, uniqueness};
+use super::{cancellation, early_cancels, lookup};
 use crate::batch::{JobBatchSize, request_rows};
 use crate::history::JobHistory;
 use crate::limits::BATCH_LEN;
@@ -19,6 +20,9 @@ use crate::wire::{EnqueueRefusal, EnqueueReply, NewJob, SkippedJob};
 
 /// Least time for which the key of a call is kept, in milliseconds. Clients of a gateway resend a call for two minutes.
 const RESEND_TTL_MS: u64 = 180_000;
+
+/// Number of new jobs for which the rows of their earlier jobs are read together. Each row may have a long job.
+const PREFETCHED: usize = 128;
 
 /// Batch of new jobs. Each step decides about one of them.
 pub(super) struct EnqueueOperation {
@@ -39,6 +43,8 @@ enum JobAdmission {
     /// The job with this number has the same key of `once` or `unique`.
     Duplicate(u64),
     Refused(EnqueueRefusal),
+    /// The job is a duplicate by `once`, and this commit has no space to take the earlier job from its entity.
+    Postponed,
     /// The cancellation of the job has arrived before it.
     Cancelled,
 }
@@ -88,7 +94,9 @@ impl EnqueueOperation {
         }
 
         let last_len = jobs.last().map_or(0, |new| new.job.encoded_len());
-        let spare_len = BATCH_LEN.saturating_sub(len + last_len);
+        // A commit takes any one row, so a job that is sent alone is never postponed.
+        let spare_len =
+            if jobs.len() == 1 { usize::MAX } else { BATCH_LEN.saturating_sub(len + last_len) };
         let reply = EnqueueReply { first_id, ..EnqueueReply::default() };
         Ok(Self { key_rows, undecided: jobs.into(), index: 0, spare_len, has_caller, reply })
     }
@@ -97,6 +105,9 @@ impl EnqueueOperation {
         txn.rows.prefetch(mem::take(&mut self.key_rows))?;
         if self.index == 0 {
             prefetch_digests(txn, &self.undecided)?;
+        }
+        if self.index.is_multiple_of(PREFETCHED) {
+            prefetch_earlier_jobs(txn, &self.undecided)?;
         }
 
         // The job stays in the list until its rows are read.
@@ -111,9 +122,9 @@ impl EnqueueOperation {
 
         // Nobody reads the reply to a message. After an error, the host delivers the message again.
         if !self.has_caller
-            && let Some(refusal) = self.reply.refusals.values().next()
+            && let Some(refused) = self.reply.skipped.iter().find(|it| it.duplicate_of.is_none())
         {
-            return Err(refusal.error(&txn.name).into());
+            return Err(self.reply.error(&txn.name, refused.index).into());
         }
         Ok(Some(mem::take(&mut self.reply)))
     }
@@ -147,6 +158,9 @@ impl EnqueueOperation {
                 txn.moves.push_back(JobMove::DeadLetter(job));
             }
             JobAdmission::Refused(refusal) => self.refuse(refusal),
+            JobAdmission::Postponed => {
+                self.reply.skipped.push(SkippedJob { index: self.index, duplicate_of: None });
+            }
             JobAdmission::Cancelled => {
                 txn.record.last_id = new.job.order();
                 cancellation::end_on_arrival(txn, new.job)?;
@@ -206,7 +220,18 @@ fn prefetch_digests(txn: &mut QueueTxn, jobs: &VecDeque<NewJob>) -> Result<(), M
     txn.rows.prefetch(expiry_rows)
 }
 
-/// Compares a job with the stored keys against duplicates. Removes an expired key of `once`, and merges by `unique`.
+/// Reads the jobs that have the keys of `once` of the next new ones, in two round trips.
+fn prefetch_earlier_jobs(txn: &mut QueueTxn, jobs: &VecDeque<NewJob>) -> Result<(), MissingRows> {
+    let mut earlier = Vec::new();
+    for key in jobs.iter().take(PREFETCHED).flat_map(NewJob::once_keys) {
+        if let QueueRow::Found(JobOnceRow { job, .. }) = txn.get(&rows::once(key), decode)? {
+            earlier.push(job);
+        }
+    }
+    lookup::prefetch_jobs(txn, &earlier)
+}
+
+/// Compares a job with the stored keys against duplicates. Frees a key of `once` that stands for no job, and merges by `unique`.
 fn admission(
     txn: &mut QueueTxn,
     new: &mut NewJob,
@@ -224,29 +249,26 @@ fn admission(
         return Ok(JobAdmission::Cancelled);
     }
 
-    let erasure = txn.record.erasures.of_entity(&new.job);
     for key in new.once_keys() {
-        match txn.get(&rows::once(key), decode)? {
-            QueueRow::Found(JobOnceRow { job: earlier, until_ms }) if until_ms > txn.now_ms => {
-                // Only the pass finds out whether the earlier job has ended, or is removed with its key.
-                if erasure.is_some_and(|it| earlier <= it.last_id) {
-                    let reason = "the key of `once` waits for the deletion of earlier jobs";
-                    return Err(Error::Overloaded(reason.to_owned()).into());
-                }
-                let refusal = conflict(txn, &rows::expiry(until_ms, key), new.digest)?;
-                return Ok(refusal.map_or(JobAdmission::Duplicate(earlier), JobAdmission::Refused));
-            }
-            QueueRow::Found(JobOnceRow { until_ms, .. }) => {
-                txn.rows.set(rows::once(key), None);
-                txn.rows.set(rows::expiry(until_ms, key), None);
-            }
+        let JobOnceRow { job: earlier, until_ms } = match txn.get(&rows::once(key), decode)? {
+            QueueRow::Found(used) => used,
             QueueRow::Undecodable => {
                 return Ok(JobAdmission::Refused(EnqueueRefusal::UndecodableKey));
             }
-            QueueRow::Absent => {}
+            QueueRow::Absent => continue,
+        };
+
+        let expiry_row = rows::expiry(until_ms, key);
+        if until_ms > txn.now_ms
+            && let Some(admission) = repetition(txn, earlier, &expiry_row, new, spare_len)?
+        {
+            return Ok(admission);
         }
+        txn.rows.set(rows::once(key), None);
+        txn.rows.set(expiry_row, None);
     }
 
+    let erasure = txn.record.erasures.of_entity(&new.job);
     let Some(key) = &new.job.unique else { return Ok(JobAdmission::New) };
     Ok(match txn.get(&rows::unique(key), decode::<u64>)? {
         // The earlier job is from before the deletion of this entity, and may never run.
@@ -265,6 +287,31 @@ fn admission(
         QueueRow::Undecodable => JobAdmission::Refused(EnqueueRefusal::UndecodableKey),
         QueueRow::Absent => JobAdmission::New,
     })
+}
+
+/// Decides about a job whose key of `once` is taken. Returns `None` if a deletion removes the earlier job, and so frees the key.
+fn repetition(
+    txn: &mut QueueTxn,
+    earlier: u64,
+    expiry_row: &str,
+    new: &NewJob,
+    spare_len: &mut usize,
+) -> Result<Option<JobAdmission>, StepStop> {
+    if let Some(refusal) = conflict(txn, expiry_row, new.digest)? {
+        return Ok(Some(JobAdmission::Refused(refusal)));
+    }
+
+    match uniqueness::share(txn, earlier, &new.job, spare_len)? {
+        JobSharing::Shared => Ok(Some(JobAdmission::Duplicate(earlier))),
+        JobSharing::Erased => Ok(None),
+        JobSharing::NoSpace => Ok(Some(JobAdmission::Postponed)),
+        // Producers and the host repeat the batch after this error.
+        JobSharing::Unindexed => Err(Error::Unavailable(format!(
+            "the queue {:?} still indexes its jobs, and has to find the earlier one with a key of `once`: try again later",
+            txn.name
+        ))
+        .into()),
+    }
 }
 
 /// Compares a job with the one that had its key of `once`. Unless both have a digest, they count as equal.

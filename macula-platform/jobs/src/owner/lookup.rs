@@ -1,12 +1,12 @@
 //! Search for a job by its number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use macula_platform_entity::Error;
 
 use super::repair::{self, stored};
 use super::txn::{QueueTxn, UnindexedJobs};
-use super::view::StepStop;
+use super::view::{MissingRows, StepStop};
 use super::{indexing, retention};
 use crate::index::{groups, page_of, slot_of};
 use crate::limits::{AWAITED_JOBS_MAX, BATCH_LEN};
@@ -26,6 +26,14 @@ pub(super) struct LocatedJob {
     pub(super) state: JobState,
     pub(super) row: String,
     pub(super) job: JobEntry,
+}
+
+/// Knowledge of the index about one job.
+enum IndexEntry {
+    Row(String),
+    Removed,
+    /// While the index is built, the job may be in a row that the pass has not reached.
+    Absent,
 }
 
 /// Finds a job or its result; `None` if the queue has neither. The step that calls this has left no move so far.
@@ -135,10 +143,34 @@ fn row_of(txn: &mut QueueTxn, number: u64) -> Result<Option<String>, StepStop> {
 
 /// Returns the row of a job. If this request has ended the job or made it ready, that may be its former row, or none.
 pub(super) fn stored_row_of(txn: &mut QueueTxn, number: u64) -> Result<Option<String>, StepStop> {
-    let key = |row: &[u8]| String::from_utf8_lossy(row).into_owned();
+    match look_in_index(txn, number)? {
+        IndexEntry::Row(row) => Ok(Some(row)),
+        IndexEntry::Removed => Ok(None),
+        IndexEntry::Absent => search(txn, number),
+    }
+}
+
+/// Reads the rows of jobs that have not ended, as far as the index has them and the window does not.
+pub(super) fn prefetch_jobs(txn: &mut QueueTxn, numbers: &[u64]) -> Result<(), MissingRows> {
+    indexing::prefetch(txn, numbers.iter().copied().map(page_of))?;
+
+    let mut unread = BTreeSet::new();
+    for number in numbers.iter().copied() {
+        let IndexEntry::Row(row) = look_in_index(txn, number)? else { continue };
+        let Some(state) = rows::state_of(&row) else { continue };
+        let is_in_window = state == JobState::Ready && txn.window.covers(rows::number_of(&row));
+        if !is_in_window {
+            unread.insert(row);
+        }
+    }
+    txn.rows.prefetch(Vec::from_iter(unread))
+}
+
+fn look_in_index(txn: &mut QueueTxn, number: u64) -> Result<IndexEntry, MissingRows> {
+    let entry = |row: &[u8]| IndexEntry::Row(String::from_utf8_lossy(row).into_owned());
     let changes = txn.record.index.changes.get(&page_of(number));
     if let Some(row) = changes.and_then(|changes| changes.get(&slot_of(number))) {
-        return Ok((!row.is_empty()).then(|| key(row)));
+        return Ok(if row.is_empty() { IndexEntry::Removed } else { entry(row) });
     }
 
     let page = indexing::read(txn, page_of(number))?;
@@ -147,10 +179,8 @@ pub(super) fn stored_row_of(txn: &mut QueueTxn, number: u64) -> Result<Option<St
         txn.unindexed = None;
         Vec::new()
     });
-    match groups.iter().find(|group| group.slots.contains(&slot_of(number))) {
-        Some(group) => Ok(Some(key(group.row))),
-        None => search(txn, number),
-    }
+    let group = groups.iter().find(|group| group.slots.contains(&slot_of(number)));
+    Ok(group.map_or(IndexEntry::Absent, |group| entry(group.row)))
 }
 
 /// Looks for a job in the rows that the index lacks. The transaction keeps the progress for the next run of the step.

@@ -1,7 +1,7 @@
-//! Merging of jobs with the same key of `unique`.
+//! Merging of jobs with the same key of `unique`, and jobs that stand for their duplicates.
 //!
-//! A job has its key while it waits, so that its next attempt begins after each enqueue that it stands for. For the same
-//! reason, a job that stands for several producers belongs to no entity, whose deletion would take it from the others.
+//! A job has its key while it waits, so that its next attempt begins after each enqueue that it stands for. A job that stands
+//! for several producers, by `unique` or by `once`, belongs to no entity, whose deletion would take it from the others.
 
 use super::lookup::stored_row_of;
 use super::sections::{ReadySection, lowest_priority};
@@ -9,6 +9,19 @@ use super::txn::{QueueRow, QueueTxn, ROW_KEY_LEN, WindowJob, row_len};
 use super::view::{MissingRows, StepStop};
 use crate::rows::{self, JobEntry, decode_jobs};
 use crate::status::JobState;
+
+/// Result of the attempt to let an earlier job stand for a new one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobSharing {
+    /// The earlier job has ended, or no deletion of another entity can remove it.
+    Shared,
+    /// The entity of the earlier job is deleted, so that job does not run.
+    Erased,
+    /// The index cannot tell yet where the earlier job is.
+    Unindexed,
+    /// The commit has no space for the row of the earlier job.
+    NoSpace,
+}
 
 /// Gives a waiting job the time and the priority of a new one, where these are more urgent. Returns false if this request cannot.
 ///
@@ -19,7 +32,7 @@ pub(super) fn merge(
     new: &JobEntry,
     spare_len: &mut usize,
 ) -> Result<bool, StepStop> {
-    if !share(txn, waiting, new, spare_len)? {
+    if share(txn, waiting, new, spare_len)? != JobSharing::Shared {
         return Ok(false);
     }
 
@@ -78,51 +91,65 @@ pub(super) fn merge(
     Ok(true)
 }
 
-/// Takes a waiting job from its entity if another producer relies on it too. Returns false if this request cannot.
+/// Takes a job from its entity if another producer relies on it too.
 ///
 /// A second run of the step finds the job without an entity, and changes nothing.
-fn share(
+pub(super) fn share(
     txn: &mut QueueTxn,
-    waiting: u64,
+    earlier: u64,
     new: &JobEntry,
     spare_len: &mut usize,
-) -> Result<bool, StepStop> {
-    let is_foreign = |job: &JobEntry| job.sender.is_some() && job.entity() != new.entity();
-    let detach = |job: &mut JobEntry| {
-        job.sender = None;
-        job.once = None;
-    };
-
+) -> Result<JobSharing, StepStop> {
     // The window is newer than the stored form of its rows.
-    if let Some(WindowJob { row, job, written_len }) = txn.window.search(waiting) {
-        if !is_foreign(job) {
-            return Ok(true);
+    if let Some(WindowJob { row, job, written_len }) = txn.window.search(earlier) {
+        if txn.record.erasures.of(job).is_some() {
+            return Ok(JobSharing::Erased);
         }
-        if txn.record.erasures.of(job).is_some() || !spend(spare_len, written_len, new) {
-            return Ok(false);
+        if !has_other_sender(job, new) {
+            return Ok(JobSharing::Shared);
+        }
+        if !spend(spare_len, written_len, new) {
+            return Ok(JobSharing::NoSpace);
         }
 
         detach(job);
         if let Some(row) = row {
             txn.touch(row);
         }
-        return Ok(true);
+        return Ok(JobSharing::Shared);
     }
 
-    let Some(row) = indexed_row(txn, waiting)? else { return Ok(false) };
-    let Some(state) = rows::state_of(&row) else { return Ok(true) };
-    let QueueRow::Found(mut jobs) = txn.get(&row, decode_jobs)? else { return Ok(true) };
-    let written_len = if txn.has_changed(state, &row) { 0 } else { row_len(&jobs) };
-    let Some(job) = jobs.iter_mut().find(|job| job.id == waiting && is_foreign(job)) else {
-        return Ok(true);
+    let Some(row) = indexed_row(txn, earlier)? else { return Ok(JobSharing::Unindexed) };
+    let Some(state) = rows::state_of(&row) else { return Ok(JobSharing::Shared) };
+    let QueueRow::Found(mut jobs) = txn.get(&row, decode_jobs)? else {
+        return Ok(JobSharing::Shared);
     };
-    if txn.record.erasures.of(job).is_some() || !spend(spare_len, written_len, new) {
-        return Ok(false);
+    let written_len = if txn.has_changed(state, &row) { 0 } else { row_len(&jobs) };
+    let Some(job) = jobs.iter_mut().find(|job| job.id == earlier) else {
+        return Ok(JobSharing::Shared);
+    };
+    if txn.record.erasures.of(job).is_some() {
+        return Ok(JobSharing::Erased);
+    }
+    if !has_other_sender(job, new) {
+        return Ok(JobSharing::Shared);
+    }
+    if !spend(spare_len, written_len, new) {
+        return Ok(JobSharing::NoSpace);
     }
 
     detach(job);
     txn.rewrite_jobs(row, &jobs);
-    Ok(true)
+    Ok(JobSharing::Shared)
+}
+
+fn has_other_sender(earlier: &JobEntry, new: &JobEntry) -> bool {
+    earlier.sender.is_some() && earlier.entity() != new.entity()
+}
+
+fn detach(job: &mut JobEntry) {
+    job.sender = None;
+    job.once = None;
 }
 
 /// Returns the row of a job, which is empty if it has none; `None` if the index cannot tell yet.

@@ -1,12 +1,13 @@
-//! Jobs with a key of `unique`, and attempts that do not count against the rate.
+//! Jobs with a key of `unique` or `once`, and attempts that do not count against the rate.
 
-use macula_platform_entity::{EntityAddress, EntityRepair};
+use futures_util::future::join_all;
+use macula_platform_entity::{EntityAddress, EntityRepair, Error};
 
 use super::cluster::{HOUR, JobCluster, fixed, queue};
 use super::program::{ORDER, Step, Submission, Task, task};
 use crate::Priority::{High, Low, Normal};
 use crate::rows::encode;
-use crate::{JobState, JobsInternals as _, enqueue_encoded};
+use crate::{JobContext, JobState, JobsInternals as _, enqueue_encoded};
 
 #[tokio::test(start_paused = true)]
 async fn unique_job_keeps_the_earlier_time() {
@@ -156,4 +157,91 @@ async fn unique_job_outlasts_its_entity_only_if_another_producer_relies_on_it() 
     let mut tokens = cluster.runs(|run| run.token);
     tokens.sort_unstable();
     assert_eq!(tokens, [0, 1, 2, 3]);
+}
+
+fn once(token: u64) -> Submission {
+    Submission {
+        once: Some(token.to_string()),
+        omits_report: true,
+        ..Submission::of(task(token, &[]))
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn once_job_outlasts_its_entity_only_if_another_producer_relies_on_it() {
+    let (mut cluster, _) = JobCluster::of(queue()).await;
+    cluster.host_orders().await;
+    cluster.queue.pause().await.unwrap();
+
+    let job = |token: u64| {
+        let delay_ms = if token.is_multiple_of(2) { 0 } else { 600_000 };
+        Submission { delay_ms, ..once(token) }
+    };
+    for token in 0..8 {
+        job(token).place(&cluster.jobs, "a").await.unwrap();
+    }
+    cluster.until(|it| it.ready + it.delayed == 8).await;
+
+    // The program, another entity and the first entity each repeat a ready and a delayed job. The deleting request is a
+    // further producer.
+    for token in 0..2 {
+        assert!(job(token).enqueue(&cluster.jobs).await.unwrap().is_duplicate);
+        job(token + 2).place(&cluster.jobs, "b").await.unwrap();
+        job(token + 4).place(&cluster.jobs, "a").await.unwrap();
+    }
+    cluster.until_stored(|it| it.messages == 0).await;
+    Submission { deletes: true, ..job(6) }.place(&cluster.jobs, "a").await.unwrap();
+
+    cluster.until(|it| it.ready + it.delayed < 8).await;
+    cluster.queue.resume().await.unwrap();
+    cluster.skip(HOUR);
+    cluster.until(|it| it.bytes == 0).await;
+
+    let mut tokens = cluster.runs(|run| run.token);
+    tokens.sort_unstable();
+    assert_eq!(tokens, [0, 1, 2, 3, 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_of_a_deleted_entity_stands_for_no_later_one() {
+    let (mut cluster, node) = JobCluster::of(queue()).await;
+    cluster.host_orders().await;
+
+    // The removal of this job waits for its handler, which takes its time to clean up.
+    let lingering = |_: Task, cx: JobContext| async move {
+        cx.cancelled().await;
+        std::future::pending().await
+    };
+    cluster.spawn(node, queue().handle(lingering)).await;
+    once(1).place(&cluster.jobs, "a").await.unwrap();
+    cluster.until(|it| it.running == 1).await;
+    let entity = EntityAddress::new(ORDER, "a").unwrap();
+    Box::pin(cluster.nodes.caller.repair(&entity, EntityRepair::Erase)).await.unwrap();
+    cluster.until_stored(|it| !it.record.erasures.is_empty()).await;
+
+    let later = || once(1).enqueue(&cluster.jobs).delay(HOUR);
+    assert!(!later().await.unwrap().is_duplicate);
+    cluster.until_stored(|it| it.record.erasures.is_empty()).await;
+    assert!(later().await.unwrap().is_duplicate, "the removal has freed the key of the later job");
+}
+
+#[tokio::test(start_paused = true)]
+async fn duplicates_of_many_long_jobs_are_accepted_only_as_far_as_they_are_safe() {
+    let (mut cluster, _) = JobCluster::of(queue()).await;
+    cluster.host_orders().await;
+    for token in 0..4 {
+        let mut long = Submission { delay_ms: 600_000, ..once(token) };
+        long.task.padding = "x".repeat(90_000);
+        long.place(&cluster.jobs, "a").await.unwrap();
+    }
+    cluster.until(|it| it.delayed == 4).await;
+
+    let repeat = |token| once(token).enqueue(&cluster.jobs).into_future();
+    let results = join_all((0..4).map(repeat)).await;
+    assert!(results[0].is_ok() && matches!(results[3], Err(Error::Overloaded(_))), "{results:?}");
+    assert!(repeat(3).await.unwrap().is_duplicate);
+
+    cluster.nodes.caller.delete(ORDER, "a").await.unwrap();
+    let accepted = results.iter().flatten().count() as u64 + 1;
+    assert_eq!(cluster.queue.status().await.unwrap().delayed, accepted);
 }

@@ -31,7 +31,25 @@ pub(crate) enum InboxSearch {
     Absent,
 }
 
-/// Asks a queue about a job. The default value means "no such job", which counts only once the job cannot be on its way.
+/// Answer of a queue about one job.
+pub(crate) trait JobAnswer {
+    /// Returns true if the queue has not found the job.
+    fn is_missing(&self) -> bool;
+}
+
+impl JobAnswer for bool {
+    fn is_missing(&self) -> bool {
+        !self
+    }
+}
+
+impl<T> JobAnswer for Option<T> {
+    fn is_missing(&self) -> bool {
+        self.is_none()
+    }
+}
+
+/// Asks a queue about a job. The answer "no such job" counts only once the job cannot be on its way.
 pub(crate) async fn ask<T, F>(
     jobs: &Jobs,
     to: &EntityAddress,
@@ -40,12 +58,12 @@ pub(crate) async fn ask<T, F>(
     question: impl Fn() -> F,
 ) -> Result<T, Error>
 where
-    T: Default + PartialEq,
+    T: JobAnswer,
     F: Future<Output = Result<T, Error>>,
 {
     let answer = Box::pin(question()).await;
     let is_missing = match &answer {
-        Ok(found) => *found == T::default(),
+        Ok(found) => found.is_missing(),
         // The job may be the one that creates its queue.
         Err(error) => matches!(error, Error::Invalid(_)),
     };

@@ -15,7 +15,7 @@ use crate::job::{Job, describe};
 use crate::operator::QueueRef;
 use crate::rows::encode;
 use crate::status::{JobState, StoredJob};
-use crate::waiters;
+use crate::waiters::{self, AwaitedJob};
 
 /// Way in which a job has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +30,11 @@ pub enum JobOutcome<T> {
     /// The queue has neither the job nor its result: the id is wrong, or the job has ended longer ago than the
     /// [`result_ttl`](crate::Queue::result_ttl).
     NotFound,
+    /// The job has ended in an unknown way, because the queue had no space for its result: the store or the tenant was at its
+    /// quota, or the results have exceeded [`bytes_max`](crate::Queue::bytes_max).
+    ///
+    /// The queue remembers only the range of such ids. So an id in that range has this outcome in place of `NotFound`.
+    Dropped,
 }
 
 /// Wait for the end of a job, which begins when this is awaited. Dropping the future leaves the job as it is.
@@ -93,12 +98,16 @@ impl<T: Send + 'static> IntoFuture for ResultWait<T> {
                     format_duration(self.timeout)
                 )));
             };
-            job?.map_or(Ok(JobOutcome::NotFound), |job| self.outcome(job))
+            match job? {
+                AwaitedJob::Ended(job) => self.outcome(*job),
+                AwaitedJob::Dropped => Ok(JobOutcome::Dropped),
+                AwaitedJob::Unknown => Ok(JobOutcome::NotFound),
+            }
         })
     }
 }
 
-async fn until_ended(queue: &QueueRef, id: &str) -> Result<Option<StoredJob>, Error> {
+async fn until_ended(queue: &QueueRef, id: &str) -> Result<AwaitedJob, Error> {
     let number = queue.number_of(id)?;
     let to = address(None, &queue.name)?;
     let wait = || waiters::until_answered(&queue.jobs, to.clone(), number);

@@ -447,7 +447,7 @@ impl QueueOwner {
             moves: VecDeque::new(),
             actions: TurnActions::of_queue(is_wide),
             signals: TurnSignals::default(),
-            keeps_results: !is_store_full && !is_over_quota,
+            keeps_results: true,
             results: txn::UnwrittenResults::default(),
             unindexed: None,
             needs_space: false,

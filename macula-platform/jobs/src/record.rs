@@ -269,6 +269,32 @@ pub(crate) struct JobRetention {
     /// Lower bound of the times of the dead letters that the sweep has passed.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) dead_since_ms: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) dropped: Option<DroppedResults>,
+}
+
+/// Range of the numbers of the jobs whose results had no space. A list would need the space that the queue lacks.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct DroppedResults {
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    /// Time at which the last of these results would have expired.
+    pub(crate) until_ms: u64,
+}
+
+impl JobRetention {
+    pub(crate) fn note_dropped(&mut self, job: u64, until_ms: u64, now_ms: u64) {
+        self.dropped.take_if(|dropped| dropped.until_ms <= now_ms);
+        let dropped =
+            self.dropped.get_or_insert(DroppedResults { first: job, last: job, until_ms });
+        dropped.first = dropped.first.min(job);
+        dropped.last = dropped.last.max(job);
+        dropped.until_ms = dropped.until_ms.max(until_ms);
+    }
+
+    pub(crate) fn may_have_dropped(&self, job: u64, now_ms: u64) -> bool {
+        self.dropped.is_some_and(|it| now_ms < it.until_ms && (it.first..=it.last).contains(&job))
+    }
 }
 
 /// Removal of a queue, whose options stay until running nodes could repeat them.

@@ -13,11 +13,12 @@ use macula_platform_entity::{
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
+use crate::arrival::JobAnswer;
 use crate::client::Jobs;
 use crate::limits::AWAITED_JOBS_MAX;
 use crate::rows::encode;
 use crate::status::StoredJob;
-use crate::wire::{EndedJobsReply, Request, TIMEOUT};
+use crate::wire::{EndedJob, EndedJobsReply, Request, TIMEOUT};
 
 /// Pause after a round of questions, for each job in it, in microseconds. The pause bounds the load on the owner.
 const PAUSE_US: u64 = 20;
@@ -25,8 +26,22 @@ const PAUSE_US: u64 = 20;
 /// Time after which a question is repeated that no owner has answered.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Job that has ended; `None` if the queue does not know it.
-type WaitAnswer = Result<Option<StoredJob>, Error>;
+type WaitAnswer = Result<AwaitedJob, Error>;
+
+/// Answer of a queue for a job that neither waits nor runs.
+#[derive(Debug, Clone)]
+pub(crate) enum AwaitedJob {
+    Ended(Box<StoredJob>),
+    /// The queue lacks the job, and may have dropped its result for lack of space.
+    Dropped,
+    Unknown,
+}
+
+impl JobAnswer for AwaitedJob {
+    fn is_missing(&self) -> bool {
+        !matches!(self, Self::Ended(_))
+    }
+}
 
 /// Awaited jobs of one queue. The value exists while a task asks for them.
 #[derive(Debug, Default)]
@@ -170,9 +185,14 @@ impl JobEndWatcher {
                 let request = Request::Ended(open.clone());
                 let reply = request.send(&self.jobs.0.entities, &self.to, TIMEOUT);
                 let EndedJobsReply { jobs, has_more } = Box::pin(reply).await?;
-                for ended in jobs {
-                    open.retain(|number| *number != ended.number);
-                    self.answer(ended.number, ended.job);
+                for EndedJob { number, job, is_dropped } in jobs {
+                    open.retain(|other| *other != number);
+                    let answer = job.map(|job| match job {
+                        Some(job) => AwaitedJob::Ended(Box::new(job)),
+                        None if is_dropped => AwaitedJob::Dropped,
+                        None => AwaitedJob::Unknown,
+                    });
+                    self.answer(number, answer);
                 }
                 if !has_more {
                     break;

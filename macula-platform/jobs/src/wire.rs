@@ -175,6 +175,9 @@ pub(crate) struct EndedJob {
     pub(crate) number: u64,
     /// `None` if the queue has neither the job nor its result.
     pub(crate) job: Result<Option<StoredJob>, Error>,
+    /// True if the queue lacks the job, and may have dropped its result for lack of space.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_dropped: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -222,6 +222,10 @@ impl RequestedJob {
             JobOutcome::Cancelled => {
                 Err(ClientFailure::new(ErrorCode::Conflict, "the job was cancelled"))
             }
+            JobOutcome::Dropped => Err(ClientFailure::new(
+                ErrorCode::NotFound,
+                "the job has ended, and its queue had no space for its result",
+            )),
             _ => Err(ClientFailure::new(
                 ErrorCode::NotFound,
                 "the job has ended, and its queue has kept no result: see `result_ttl`",

@@ -81,7 +81,10 @@ pub(super) fn ended(txn: &mut QueueTxn, numbers: &[u64]) -> Result<EndedJobsRepl
                 by_row.entry(row).or_default().push(number);
             }
             Some(_) => {}
-            None => reply.jobs.push(EndedJob { number, job: Ok(None) }),
+            None => {
+                let is_dropped = txn.record.retention.may_have_dropped(number, txn.now_ms);
+                reply.jobs.push(EndedJob { number, job: Ok(None), is_dropped });
+            }
         }
     }
     txn.rows.prefetch(by_row.keys().take(ENDED_ROWS_MAX).cloned().collect())?;
@@ -105,7 +108,7 @@ pub(super) fn ended(txn: &mut QueueTxn, numbers: &[u64]) -> Result<EndedJobsRepl
                 let found = located(txn, row.clone(), job)?;
                 Some(shown(txn, found))
             });
-            reply.jobs.push(EndedJob { number, job });
+            reply.jobs.push(EndedJob { number, job, is_dropped: false });
         }
     }
     Ok(reply)

@@ -31,6 +31,7 @@ pub(super) fn begin(txn: &mut QueueTxn, has_nodes: bool) {
     record.is_paused = false;
     record.done = 0;
     record.undecodable = None;
+    record.retention.dropped = None;
 
     let until_ms = txn.now_ms + millis(REPEAT_TIME);
     record.removal = Some(QueueRemoval { until_ms, version: Some(record.version) });

@@ -52,6 +52,13 @@ pub(super) fn keep(txn: &mut QueueTxn, job: JobEntry, result: KeptResult) {
         return;
     }
 
+    // The end of a job has to free space.
+    if txn.saves_space {
+        let until_ms = txn.now_ms.saturating_add(txn.record.options.result_ttl_ms);
+        txn.record.retention.note_dropped(job.id, until_ms, txn.now_ms);
+        return;
+    }
+
     let has_output = result.output.is_some();
     let job = JobEntry {
         body: Bytes::new(),
@@ -106,8 +113,12 @@ pub(super) fn expire_results(txn: &mut QueueTxn, by_ms: u64) -> Result<(), Missi
 
         replace_row(txn, &row, value.len(), &[]);
         if let Ok(jobs) = decode_jobs(&row, &value) {
+            let until_ms = rows::number_of(&row);
             for job in jobs {
                 txn.record.index.remove(job.id);
+                if until_ms > by_ms {
+                    txn.record.retention.note_dropped(job.id, until_ms, txn.now_ms);
+                }
             }
         } else {
             // The row does not tell which entries of the index name it.

@@ -236,7 +236,7 @@ pub(super) struct QueueTxn {
     pub(super) actions: TurnActions,
     /// Signals to workers, by their ids.
     pub(super) signals: TurnSignals,
-    /// False if the end of a job has to free all of its space.
+    /// False if the request empties the queue.
     pub(super) keeps_results: bool,
     pub(super) results: UnwrittenResults,
     pub(super) unindexed: Option<UnindexedJobs>,

@@ -10,7 +10,7 @@ use super::audit::require;
 use super::cluster::{JobCluster, SECOND};
 use super::history::{History, TICK};
 use super::program::{Observations, Order, Step, Task};
-use crate::JobOutcome::{self, Cancelled, Done, Failed, NotFound};
+use crate::JobOutcome::{self, Cancelled, Done, Dropped, Failed, NotFound};
 
 type ToldEnds = BTreeMap<String, JobOutcome<String>>;
 
@@ -55,13 +55,14 @@ impl AwaitedEnds {
     ) -> Result<(), String> {
         for (id, last) in &self.last {
             let mut ends = vec![&self.first[id], last];
-            require!(seen.may_drop_results || !ends.contains(&&NotFound), "{id} has no result");
+            require!(!ends.contains(&&NotFound), "{id} has no result");
+            require!(seen.may_drop_results || !ends.contains(&&Dropped), "{id} has no result");
 
             // A dead letter that is retried begins again.
             if history.retried.contains(id) && matches!(ends[0], Failed(_)) {
                 ends.remove(0);
             }
-            ends.retain(|end| **end != NotFound);
+            ends.retain(|end| **end != Dropped);
             ends.dedup();
             require!(ends.len() <= 1, "{id} has two ends: {ends:?}");
             let Some(end) = ends.pop() else { continue };
@@ -77,7 +78,9 @@ impl AwaitedEnds {
                 Done(output) => {
                     step == Some(Step::Succeed) && len == Some(output.len()) && !is_dead
                 }
-                Failed(_) | NotFound => is_dead || may_be_deleted || step == Some(Step::GiveUp),
+                Failed(_) | NotFound | Dropped => {
+                    is_dead || may_be_deleted || step == Some(Step::GiveUp)
+                }
             };
             require!(fits, "{id} tells the wrong end {end:?} after {run:?}");
 

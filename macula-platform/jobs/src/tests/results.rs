@@ -190,7 +190,8 @@ async fn oldest_results_give_way_at_the_size_of_the_queue() {
 
     cluster.until_stored(|it| it.jobs(rows::RESULT).count() == 3).await;
     let ends = join_all(ids.iter().map(|id| outcome(&cluster, id))).await;
-    let is_kept = ends.iter().map(|end| *end != JobOutcome::NotFound);
+    assert_eq!(ends[0], JobOutcome::Dropped);
+    let is_kept = ends.iter().map(|end| matches!(end, JobOutcome::Done(_)));
     assert_eq!(Vec::from_iter(is_kept), [false, true, true, true]);
 }
 
@@ -206,6 +207,21 @@ async fn store_at_its_quota_is_worked_off_although_results_need_space() {
     let count = cluster.queue.status().await.unwrap().ready;
     cluster.queue.resume().await.unwrap();
     cluster.ends_with(count, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn result_without_space_reads_as_dropped_until_it_would_have_expired() {
+    let (cluster, _) = JobCluster::of(keeping()).await;
+    cluster.queue.pause().await.unwrap();
+    let id = add(&cluster, &with_text(2_000, &[])).await;
+
+    cluster.nodes.rates.lock().is_full = true;
+    cluster.queue.resume().await.unwrap();
+    assert_eq!(outcome(&cluster, &id).await, JobOutcome::Dropped);
+    assert_eq!(outcome(&cluster, "tasks-1").await, JobOutcome::NotFound);
+
+    cluster.skip(HOUR);
+    assert_eq!(outcome(&cluster, &id).await, JobOutcome::NotFound);
 }
 
 #[tokio::test(start_paused = true)]

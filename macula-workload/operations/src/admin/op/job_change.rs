@@ -2,7 +2,7 @@
 
 use macula_core::error_code::ErrorCode;
 use macula_platform::entity::Error;
-use macula_platform::jobs::{JobSelection, JobState, QueueRef};
+use macula_platform::jobs::{JobSelection, JobState, QueueRef, QueueStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -45,9 +45,9 @@ pub struct ChangedJobs {
 
 impl Handler for JobChange {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
-        let (queue, _) = open(call.node, &self.queue).await?;
+        let (queue, status) = open(call.node, &self.queue).await?;
         let count = if self.jobs == "all" || SELECTORS.contains(&self.jobs.as_str()) {
-            Box::pin(self.change_many(&queue)).await?
+            Box::pin(self.change_many(&queue, &status)).await?
         } else {
             Box::pin(self.change_one(&queue)).await?;
             1
@@ -77,7 +77,11 @@ impl JobChange {
         if is_changed { Ok(()) } else { Err(unchanged(queue, id).await) }
     }
 
-    async fn change_many(&self, queue: &QueueRef) -> Result<u64, RequestFailure> {
+    async fn change_many(
+        &self,
+        queue: &QueueRef,
+        status: &QueueStatus,
+    ) -> Result<u64, RequestFailure> {
         let mut jobs = select(queue, self.key.as_deref(), self.error.as_deref());
         if self.jobs != "all" {
             jobs = in_state(jobs, &self.jobs)?;
@@ -87,7 +91,10 @@ impl JobChange {
         }
 
         if self.jobs == "delayed" {
-            refuse_scheduled(&jobs).await?;
+            // The check reads all delayed jobs.
+            if status.scheduled != Some(0) {
+                refuse_scheduled(&jobs).await?;
+            }
             // A job may be scheduled between the check and the change.
             jobs = jobs.retrying();
         }

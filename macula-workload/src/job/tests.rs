@@ -3,6 +3,7 @@
 mod drains;
 mod joint_stop;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -137,6 +138,64 @@ fn rules_keep_producers_workers_and_operators_from_a_queue() -> test::Result {
         };
         assert_eq!(mesh.until(dead, |jobs| !jobs.is_empty()).await?[0].id, id);
         assert_eq!(node.entities().placement().await?.kinds[0].hosts.len(), 1);
+        Ok(())
+    })
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Ticket(u32);
+
+#[entity(kind = "ticket", crate = crate)]
+impl Ticket {
+    /// Enqueues a job in a tenant's queue, and stores nothing.
+    async fn submit(&self, tenant: String, cx: &EntityContext<Self>) -> Result<()> {
+        cx.enqueue(&Halve(2))?.tenant(tenant);
+        Ok(())
+    }
+}
+
+#[test]
+fn deletion_of_a_prefix_with_limited_rights_removes_all_jobs_or_fails() -> test::Result {
+    let rule = r#"access.rules=[{ effect = "deny", actions = ["call"], names = ["macula.entity.macula-jobs.secret.**"] }]"#;
+    let mesh = LocalMesh::simulated(2).voters(1).config(move |index, config| {
+        if index == 1 {
+            config.access = Config::load(None, [], &[rule.to_owned()]).unwrap().access;
+        }
+    });
+    mesh.run(async |mesh| {
+        let host = mesh.node(0);
+        let limited = mesh.node(1).entities().clone();
+        host.spawn_entities(Ticket::entities()).await?;
+        host.spawn_queue(Queue::<Halve>::new()).await?;
+        for id in ["acme/ada", "acme/bob", "secret/eve"] {
+            let (tenant, _) = id.split_once('/').unwrap();
+            host.entity::<Ticket>(id).submit(tenant.to_owned()).await?;
+        }
+
+        // Once the records are gone, only the notes of the kind tell this node where the jobs are.
+        for index in 0..2 {
+            mesh.set_clock(index, 3_600_000).await;
+        }
+        for prefix in ["acme/", "secret/"] {
+            let counts = async || limited.count_prefix(prefix, Some("ticket")).await;
+            mesh.until(counts, |counts| counts.as_ref().is_ok_and(BTreeMap::is_empty)).await??;
+        }
+        let ready = async |queue| host.jobs().queue(queue).status().await.unwrap().ready;
+        assert_eq!(ready("acme/halve").await, 2);
+
+        limited.delete_prefix("acme/ada").kind("ticket").await?;
+        assert_eq!(ready("acme/halve").await, 1);
+
+        // The first prefix has a denied queue, the second one may match any tenant, and the last deletion takes all kinds.
+        for refused in [
+            limited.delete_prefix("secret/").kind("ticket"),
+            limited.delete_prefix("ac").kind("ticket"),
+            limited.delete_prefix("acme/"),
+        ] {
+            let result = refused.await;
+            assert!(matches!(result, Err(Error::Forbidden(_))), "{result:?}");
+        }
+        assert_eq!([ready("acme/halve").await, ready("secret/halve").await], [1, 1]);
         Ok(())
     })
 }

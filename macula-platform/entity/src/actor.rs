@@ -33,14 +33,15 @@ use crate::labels::check::LabelChecker;
 use crate::labels::deploys::withdraw_changed_labels;
 use crate::limits::HOST_INPUTS_MAX;
 use crate::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
+use crate::operator::deletion::absent_queues::PlannedAnswers;
 use crate::placement::directory::{TableView, owner_in};
 use crate::proto::host::{self, KindReport, ShardHost};
 use crate::proto::placement::{self, ShardPlacement};
 use crate::proto::{EntityNode, Input, Output};
 use crate::rows::projection::ProjectionKeys;
 use crate::rows::{self, usage};
+use crate::runtime::EntityRuntime;
 use crate::runtime::condition::HostOperation;
-use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::service;
 use crate::store::{EntityStore, StoreCommit};
 use crate::turn::EntityBehavior;
@@ -73,8 +74,9 @@ pub fn host_worker(runtime: &EntityRuntime, version: String) -> Result<ChildSpec
     let worker = Worker::new(HOST_ID, move || {
         let parts = &runtime.0.parts;
         let mut host = ShardHost::new(parts.config, read_clocks(), parts.client);
-        let rules = runtime.clone();
-        host.queue_notes.access = Some(Box::new(move |queue| rules.check_access(queue).is_ok()));
+        let node = runtime.clone();
+        host.queue_notes.finder =
+            Some(Box::new(move |entity, notes| node.further_queues(entity, notes)));
         #[cfg(any(test, feature = "harness"))]
         let host = host.checked(runtime.0.violation.lock().clone());
         let mut placement = ShardPlacement::new(parts.node, version.clone(), parts.config);
@@ -192,6 +194,7 @@ struct HostEffects {
     /// The fixed hasher repeats the order in which the workers are dropped.
     workers: HashMap<u64, EntityWorker, BuildHasherDefault<DefaultHasher>>,
     reports: Arc<ActorReports>,
+    answers: PlannedAnswers,
     drain_hold: Option<DrainHold>,
     inbox: InputQueue<Input>,
     tasks: JoinSet<()>,
@@ -224,6 +227,7 @@ impl HostEffects {
             store: Arc::default(),
             workers: HashMap::default(),
             reports,
+            answers: PlannedAnswers::default(),
             drain_hold: None,
             inbox: inbox.clone(),
             tasks,
@@ -381,7 +385,12 @@ impl HostEffects {
                 let number = id.number;
                 let kind = self.runtime.0.kinds.read().get(id.address.kind()).cloned();
                 if let Some(kind) = kind
-                    && let Some(worker) = EntityWorker::start(id, kind, Arc::clone(&self.reports))
+                    && let Some(worker) = EntityWorker::start(
+                        id,
+                        kind,
+                        Arc::clone(&self.reports),
+                        self.runtime.clone(),
+                    )
                 {
                     self.workers.insert(number, worker);
                 }
@@ -451,6 +460,10 @@ impl HostEffects {
         for receiver in receivers {
             if let Ok(owner) = owner_in(&view, &receiver) {
                 by_owner.entry(owner.node).or_default().push(receiver);
+            } else if receiver.is_queue()
+                && let Some(answer) = self.answers.plan(&self.runtime, receiver)
+            {
+                self.tasks.spawn(answer);
             }
         }
 

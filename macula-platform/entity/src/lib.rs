@@ -117,6 +117,7 @@ pub use {
     collection::{decode_for_projection, locate_log, with_references},
     collection::{forget_stored_entries, keep_stored_entries, noticing_entries},
     job_output::{read_job_output, serve_job_output},
+    operator::deletion::absent_queues::answer_for_queue,
     operator::projections::{ProjectionName, embedded_projections},
     operator::unhosted_call::UnhostedCall,
     projection::{EncodedChange, LogLocation, Projection, ProjectionHandler},
@@ -127,7 +128,7 @@ pub use {
     turn::InboxOrigin,
     wire::erasure::{
         CANCEL_JOB_PREFIX, DETACHED_JOB_REQUEST, ERASE_JOBS_REQUEST, ERASURE_RECEIPT,
-        ErasureReceipt,
+        ErasureReceipt, QueueSenders,
     },
     wire::{FOLLOW_REQUEST, IDLE_QUEUE_REQUEST, RELABEL_REQUEST},
     worker_holds::WorkerHold,

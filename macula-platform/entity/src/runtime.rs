@@ -8,6 +8,7 @@ pub(crate) mod condition;
 pub(crate) mod followed;
 pub(crate) mod missed;
 pub(crate) mod pacers;
+mod queue_list;
 pub(crate) mod session;
 
 use std::collections::BTreeMap;
@@ -35,6 +36,7 @@ use crate::error::Error;
 use crate::kind::KindRuntime;
 use crate::kind::trials::StateTrials;
 use crate::placement::directory::{self, PlacementDirectory};
+use crate::placement::kind_queues::KindQueues;
 use crate::placement::table::PlacementTable;
 use crate::proto;
 use crate::proto::host::KindReport;
@@ -47,6 +49,7 @@ use condition::{HostCondition, HostObstacle, HostOperation};
 use followed::FollowedEntities;
 use missed::MissedNotices;
 use pacers::CallPacers;
+use queue_list::QueueListCache;
 use session::CallSessions;
 
 /// Receiver of the messages that entities publish.
@@ -104,6 +107,7 @@ pub(crate) struct Shared {
     /// Lock for changes of queues without a host, which would otherwise take each other's epochs away.
     pub(crate) unhosted_changes: tokio::sync::Mutex<()>,
     pub(crate) job_output: RwLock<Option<Arc<dyn JobOutputSource>>>,
+    queue_list: QueueListCache,
     pub(crate) outboxes: CallOutboxes,
     pub(crate) batches: ServedBatches,
     pub(crate) pacers: CallPacers,
@@ -230,6 +234,7 @@ impl EntityRuntimeInternals for EntityRuntime {
             job_serial: SeededRng::from_seed(parts.client).next_u64().into(),
             unhosted_changes: tokio::sync::Mutex::default(),
             job_output: RwLock::default(),
+            queue_list: QueueListCache::default(),
             outboxes: CallOutboxes::default(),
             batches: ServedBatches::new(parts.client),
             pacers: CallPacers::default(),
@@ -381,6 +386,37 @@ impl EntityRuntime {
     pub(crate) async fn current_store(&self) -> Result<Option<Arc<dyn EntityStore>>, Error> {
         let Some((marker, _)) = self.read_table().await?.marker else { return Ok(None) };
         self.0.parts.stores.open_marked(&marker).await.map(Some)
+    }
+
+    /// Makes sure that this node has a recent [list of the queues](queue_list). Each final deletion needs one before it begins.
+    pub(crate) async fn list_queues(&self, table: &PlacementTable) -> Result<(), Error> {
+        let may_list = self.check_kind_access(QUEUE_KIND).is_ok();
+        match &table.marker {
+            Some((marker, chosen)) if may_list => {
+                self.0.queue_list.refresh(&self.0.parts.stores, marker, *chosen).await
+            }
+            _ => {
+                self.0.queue_list.clear();
+                Ok(())
+            }
+        }
+    }
+
+    /// As [`list_queues`](Self::list_queues), for a host, which follows the placement.
+    pub(crate) async fn list_queues_as_host(&self) -> Result<(), Error> {
+        let table = self.0.directory.view()?;
+        self.list_queues(&table).await
+    }
+
+    /// Returns the queues that the deletion of an entity asks beside those in its record.
+    pub(crate) fn further_queues(
+        &self,
+        entity: &EntityAddress,
+        notes: &KindQueues,
+    ) -> Vec<EntityAddress> {
+        // Without the right to a queue, the store would refuse the whole commit, and so each deletion in the kind.
+        let queues = self.0.queue_list.queues_of(entity, notes).into_iter();
+        queues.filter(|queue| self.check_access(queue).is_ok()).collect()
     }
 
     /// Returns the kinds in the placement whose rows this node may read.

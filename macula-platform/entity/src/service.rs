@@ -147,6 +147,18 @@ fn prepare(runtime: &EntityRuntime, caller: &Caller, call: &mut CallAttempt) -> 
     Ok(())
 }
 
+fn is_final_deletion(call: &CallAttempt) -> bool {
+    call.is_repair() && EntityRepair::decode(&call.message) == Ok(EntityRepair::Erase)
+}
+
+/// Reads the queues for a final deletion, because the host cannot wait for the store when it begins one.
+async fn prepare_deletion(runtime: &EntityRuntime) -> Result<(), Response> {
+    runtime.list_queues_as_host().await.map_err(|error| Response::Retry {
+        reason: format!("its owner cannot read the list of queues: {error}"),
+        may_have_run: false,
+    })
+}
+
 /// Checks that this node reaches the rows of its kinds in a store.
 async fn check_target(runtime: &EntityRuntime, marker: &StoreMarker) -> Result<(), Error> {
     let store = runtime.0.parts.stores.open_marked(marker).await?;
@@ -177,9 +189,14 @@ async fn execute_batch(
             RequestRefusal::Forbidden(reason) => Error::Forbidden(reason),
             RequestRefusal::Failed(reason) => Error::Unsupported(reason),
         });
-        match admitted.and_then(|()| prepare(runtime, caller, &mut call)) {
+        let mut prepared =
+            admitted.and_then(|()| prepare(runtime, caller, &mut call)).map_err(Response::Refused);
+        if prepared.is_ok() && is_final_deletion(&call) {
+            prepared = Box::pin(prepare_deletion(runtime)).await;
+        }
+        match prepared {
             Ok(()) => inputs.push(host::Input::Call(call, batch.responder(index))),
-            Err(error) => batch.finish(index, Response::Refused(error)),
+            Err(response) => batch.finish(index, response),
         }
     }
 
@@ -222,10 +239,15 @@ async fn execute(
     let (input, has_response) = match request {
         Request::Call(mut call) | Request::UserCall(_, mut call) => {
             call.arrived = Some(arrived);
-            match prepare(runtime, caller, &mut call) {
-                Ok(()) => (host::Input::Call(Box::new(call), responder), true),
-                Err(error) => return Response::Refused(error),
+            if let Err(error) = prepare(runtime, caller, &mut call) {
+                return Response::Refused(error);
             }
+            if is_final_deletion(&call)
+                && let Err(response) = Box::pin(prepare_deletion(runtime)).await
+            {
+                return response;
+            }
+            (host::Input::Call(Box::new(call), responder), true)
         }
         Request::Calls(client, calls) => {
             return Box::pin(execute_batch(runtime, caller, client, calls, arrived)).await;

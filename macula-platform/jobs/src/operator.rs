@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_platform_entity::{Error, UnhostedCall};
+use macula_platform_entity::{Error, UnhostedCall, answer_for_queue};
 use serde::de::DeserializeOwned;
 
 use crate::arrival;
@@ -160,7 +160,12 @@ impl QueueRef {
                 Err(error) => return Err(error),
             }
         }
-        self.send(Request::Remove).await
+        self.send::<()>(Request::Remove).await?;
+
+        // Deleted entities may have waited for the jobs of this queue. After a failure, the next deletion answers them.
+        let to = address(None, &self.name)?;
+        drop(Box::pin(answer_for_queue(&self.jobs.0.entities, &to)).await);
+        Ok(())
     }
 
     /// Deletes the stored rows that the owner cannot decode, and counts the others again. Returns the number of deleted rows.

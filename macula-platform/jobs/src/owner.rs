@@ -27,6 +27,7 @@
 //! 5. No delayed row is before `next_delayed`, and no expiry before `next_expiry`. While either exists, the reminder is set.
 //! 6. Each row of `once` has one row in the index of expiries, and each row of `unique` has a job with that key.
 //! 7. The index names the row of each job and result, and nothing else. While [it is built](indexing), entries may be missing.
+//! 8. Unless their pass runs, the [senders] have the kind of the entity of each job and result.
 
 mod admission;
 mod cache;
@@ -49,6 +50,7 @@ mod removal;
 mod repair;
 mod retention;
 mod sections;
+mod senders;
 mod standby;
 mod ticks;
 mod timer;
@@ -462,6 +464,7 @@ impl QueueOwner {
         if txn.record.index.version != txn.record.version {
             indexing::reset(&mut txn.record);
         }
+        senders::check(&mut txn.record);
 
         let open = OpenQueueRequest {
             began_at: now,
@@ -568,6 +571,7 @@ impl QueueOwner {
             record.version += 1;
             record.index.version = record.version;
         }
+        senders::finish(&mut record);
         let state = record.unknown.encode_with(&record);
         let has_changed = open.declares_queue || state != open.state_before;
         if has_changed && !is_stored {

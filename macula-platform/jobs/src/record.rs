@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use macula_core::supervision::Backoff;
-use macula_platform_entity::{EntityAddress, Error};
+use macula_platform_entity::{EntityAddress, Error, QueueSenders};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::encoded_as_tuple;
@@ -344,6 +344,9 @@ pub(crate) struct QueueRecord {
     pub(crate) marks_until_ms: u64,
     pub(crate) index: JobIndex,
     pub(crate) retention: JobRetention,
+    /// The crate of entities reads this field, `version`, `bytes` and the `next_result` of `retention`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) senders: QueueSenders,
     /// Time of the entity's reminder.
     pub(crate) timer_ms: Option<u64>,
     /// Recent starts, oldest first.

@@ -23,6 +23,7 @@ use crate::error::Error;
 use crate::kind::KindRuntime;
 use crate::label_value::check_labels;
 use crate::proto::host::{self, ActivationId, ActorEvent, CallResponder};
+use crate::runtime::EntityRuntime;
 use crate::turn::{
     CALLER, CallingTurn, CommitBarrier, EntityInstance, EntityTurn, TurnOutcome, labels_of,
     unchecked_labels,
@@ -43,6 +44,7 @@ struct EntityActor {
     id: ActivationId,
     kind: Arc<KindRuntime>,
     host: Arc<ActorReports>,
+    runtime: EntityRuntime,
 }
 
 struct EntityActorState {
@@ -173,6 +175,9 @@ impl EntityActor {
                 labels => labels?,
             });
         }
+        if outcome.actions.deletes {
+            Box::pin(self.runtime.list_queues_as_host()).await?;
+        }
         Ok(outcome)
     }
 
@@ -246,9 +251,10 @@ impl EntityWorker {
         id: ActivationId,
         kind: Arc<KindRuntime>,
         host: Arc<ActorReports>,
+        runtime: EntityRuntime,
     ) -> Option<Self> {
         let child = id.address.child_id().ok()?;
-        let actor = EntityActor { id, kind, host };
+        let actor = EntityActor { id, kind, host, runtime };
         let template = actor.clone();
         let worker =
             Worker::unnamed(move || (template.clone(), ())).id(child).shutdown(Shutdown::Brutal);

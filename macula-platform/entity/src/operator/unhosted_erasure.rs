@@ -18,7 +18,7 @@ use crate::rows;
 use crate::rows::own::RowWrite;
 use crate::rows::record::EntityRecord;
 use crate::rows::upkeep::{SMALL_COMMIT_ROWS, UpkeepPass, UpkeepTask};
-use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
+use crate::runtime::EntityRuntime;
 use crate::store::{EntityStore, RowPage, StoreCommit};
 use crate::wire::EntityMessage;
 use crate::wire::erasure::ErasureReceipt;
@@ -43,10 +43,9 @@ pub(super) async fn erase_rows(
 
     // An earlier record of the entity may have named these queues.
     if mixed_kinds.allows_extended(QUEUE_KIND) {
-        for queue in table.queues.of_entity(address) {
-            if runtime.check_access(&queue).is_ok() {
-                record.note_queue(queue.id());
-            }
+        Box::pin(runtime.list_queues(table)).await?;
+        for queue in runtime.further_queues(address, &table.queues) {
+            record.note_queue(queue.id());
         }
     }
 

@@ -1,7 +1,8 @@
 //! Queues that may have jobs of entities whose records are gone.
 //!
 //! A record names the queues of its entity, but jobs can outlast that record: the entity may expire, or never store a state.
-//! So a host notes such a queue for the whole kind before a record forgets it, and each deletion in the kind asks it too.
+//! So a host notes such a queue for the whole kind before a record forgets it. A node that may not list the queues asks the noted
+//! ones in each deletion.
 //! The table orders the note before the claim of any later owner, so that owner knows it.
 //! A deletion from outside removes the notes of queues that no longer exist, once no node hosts queues.
 

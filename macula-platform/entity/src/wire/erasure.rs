@@ -1,4 +1,7 @@
-//! Messages between an entity that is deleted and the queues that have its jobs. Their names and bodies are a stored format.
+//! Messages between an entity that is deleted and the queues that have its jobs, and the part of a queue's state by which a
+//! deletion finds those queues. All of these are stored formats.
+
+use std::collections::BTreeSet;
 
 use macula_core::wire;
 use serde::{Deserialize, Serialize};
@@ -40,4 +43,81 @@ pub(crate) fn has_job(to: &EntityAddress, message: &EntityMessage) -> bool {
     let is_other = matches!(name, ERASE_JOBS_REQUEST | DETACHED_JOB_REQUEST)
         || name.starts_with(CANCEL_JOB_PREFIX);
     to.is_queue() && !is_other
+}
+
+/// Kinds whose entities may have jobs or results in a queue. The state of the queue has this, so backups have it too.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QueueSenders {
+    /// Version of the queue's rows that this describes. An owner of release 0.4.0 leaves it behind.
+    pub version: u64,
+    /// Key at which the pass that collects the kinds goes on; `None` if they are complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cursor: Option<String>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    kinds: BTreeSet<String>,
+    /// Kinds of the entities that are outside of the queue's tenant.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    foreign_kinds: BTreeSet<String>,
+}
+
+impl QueueSenders {
+    /// Notes that the queue with a name has a job of an entity.
+    pub fn insert(&mut self, queue: &str, entity: &EntityAddress) {
+        let kinds =
+            if is_foreign(queue, entity) { &mut self.foreign_kinds } else { &mut self.kinds };
+        if !kinds.contains(entity.kind()) {
+            kinds.insert(entity.kind().to_owned());
+        }
+    }
+
+    pub(crate) fn may_contain(&self, queue: &str, entity: &EntityAddress) -> bool {
+        let kinds = if is_foreign(queue, entity) { &self.foreign_kinds } else { &self.kinds };
+        kinds.contains(entity.kind())
+    }
+}
+
+/// Returns true if a queue belongs to another tenant than an entity does.
+pub(crate) fn is_foreign(queue: &str, entity: &EntityAddress) -> bool {
+    queue.split_once('/').is_some_and(|(tenant, _)| tenant != entity.tenant())
+}
+
+/// Jobs and results of a queue, as far as its state tells.
+#[derive(Debug)]
+pub(crate) enum QueueContent {
+    Empty,
+    Of(QueueSenders),
+    /// The queue may have jobs of any entity.
+    Unknown,
+}
+
+/// Fields of a queue's state that a deletion reads. The crate of jobs defines them.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct QueueStateHead {
+    version: u64,
+    bytes: u64,
+    retention: RetentionHead,
+    senders: QueueSenders,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RetentionHead {
+    next_result: Option<String>,
+}
+
+impl QueueContent {
+    pub(crate) fn of(state: Option<&[u8]>) -> Self {
+        let Some(state) = state else { return Self::Empty };
+        let Ok(head) = wire::decode::<QueueStateHead>(state) else { return Self::Unknown };
+
+        if head.bytes == 0 && head.retention.next_result.is_none() {
+            Self::Empty
+        } else if head.senders.version == head.version && head.senders.cursor.is_none() {
+            Self::Of(head.senders)
+        } else {
+            Self::Unknown
+        }
+    }
 }

@@ -206,6 +206,8 @@ fn add_rows(txn: &mut QueueTxn, page: &RowPage) -> Option<String> {
         let jobs = txn.decode(key, value, decode_jobs).unwrap_or_default();
         changes_len += jobs.len() * key.len();
         txn.record.index.insert(key, jobs.iter().map(|job| job.id));
+        // The pass can find results of which the record knew nothing.
+        txn.note_senders(&jobs);
         txn.needs_space = true;
     }
     None

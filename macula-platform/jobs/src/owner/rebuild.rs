@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::indexing;
 use super::sections;
+use super::senders;
 use super::txn::{JobMove, QueueTxn, ReadyWindow, lower_to};
 use super::view::MissingRows;
 use crate::record::QueueRecord;
@@ -72,6 +73,7 @@ impl RebuildOperation {
         record.next_delayed = None;
         record.next_expiry = None;
         indexing::reset(record);
+        senders::reset(record);
 
         // A read needs a prefix, and the letters also cover the tables of later releases.
         let prefixes = ('a'..='z').map(String::from).collect();

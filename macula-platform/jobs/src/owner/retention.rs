@@ -229,6 +229,7 @@ const fn has_too_many_results(record: &QueueRecord) -> bool {
 
 /// Writes a row of results in place of one with the length `stored_len`.
 fn replace_row(txn: &mut QueueTxn, row: &str, stored_len: usize, jobs: &[JobEntry]) {
+    txn.note_senders(jobs);
     let value = encode_jobs(jobs);
     if indexing::has_counted(&txn.record.index, row) {
         let sum = &mut txn.record.retention.results_len;

@@ -11,7 +11,7 @@ use super::claims::recover_one;
 use super::erasure::ErasureOperation;
 use super::txn::{QueueTxn, lower_to};
 use super::view::{MissingRows, StepStop};
-use super::{early_cancels, indexing, removal, retention};
+use super::{early_cancels, indexing, removal, retention, senders};
 use crate::limits::{REQUEST_ROWS, ceil_ms};
 use crate::rows::{self, decode_jobs};
 use crate::status::JobState;
@@ -79,6 +79,7 @@ pub(super) enum TimerOperation {
     ReadyDelayed,
     CountRetries,
     SearchStalls,
+    CollectSenders,
     ExpireKeys,
     Erase(ErasureOperation),
     ExpireResults,
@@ -123,6 +124,10 @@ impl TimerOperation {
             }
             Self::SearchStalls => {
                 census::search_stalls(txn)?;
+                *self = Self::CollectSenders;
+            }
+            Self::CollectSenders => {
+                senders::collect(txn)?;
                 *self = Self::ExpireKeys;
             }
             Self::ExpireKeys => {
@@ -224,6 +229,7 @@ pub(super) fn set_reminder(txn: &mut QueueTxn, next_count: Duration) -> Result<(
     let upkeep = [
         pass,
         census_ms,
+        record.senders.cursor.is_some().then_some(*now_ms),
         record.removal.as_ref().map(|removal| removal.until_ms),
         retention::due_ms(record, *now_ms),
         indexing::due_ms(&record.index, *now_ms),

@@ -323,7 +323,14 @@ impl QueueTxn {
 
     /// Writes a row whose jobs the index already has there.
     pub(super) fn rewrite_jobs(&mut self, key: String, jobs: &[JobEntry]) {
+        self.note_senders(jobs);
         self.rows.set(key, encode_jobs(jobs));
+    }
+
+    pub(super) fn note_senders(&mut self, jobs: &[JobEntry]) {
+        for entity in jobs.iter().filter_map(JobEntry::entity) {
+            self.record.senders.insert(&self.name, entity);
+        }
     }
 
     pub(super) fn put(&mut self, key: String, value: &impl Serialize) {

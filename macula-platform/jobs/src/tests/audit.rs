@@ -108,10 +108,27 @@ impl Snapshot {
         needed
             .extend(self.table(rows::INDEX).chain(self.table(rows::RESULT)).map(|it| it.0.clone()));
         self.audit_index()?;
+        self.audit_senders()?;
         let wrong = &needed ^ &self.rows.keys().cloned().collect();
         require!(wrong.is_empty(), "rows are missing or left over: {wrong:?}");
         self.audit_retries()?;
         self.audit_positions()
+    }
+
+    fn audit_senders(&self) -> Result<(), String> {
+        let stored = &self.record.senders;
+        if stored.version != self.record.version || stored.cursor.is_some() {
+            return Ok(());
+        }
+
+        let mut all = stored.clone();
+        for table in rows::JOB_TABLES.map(|(_, table)| table).into_iter().chain([rows::RESULT]) {
+            for entity in self.jobs(table).filter_map(|(_, job)| job.entity().cloned()) {
+                all.insert("tasks", &entity);
+            }
+        }
+        require!(all == *stored, "the jobs are of {all:?}: {stored:?}");
+        Ok(())
     }
 
     /// Checks that the index names the row of each job and result, and that the timer finds the results.

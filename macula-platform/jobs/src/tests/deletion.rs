@@ -1,17 +1,17 @@
 //! Final deletion of entities that have jobs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use macula_core::random::SeededRng;
 use macula_platform_entity::harness::{millis, pick};
 use macula_platform_entity::{
     CallOrigin, EntityAddress, EntityClient, EntityMessage, EntityRepair, EntityRequest, Error,
-    SessionCall,
+    QueueSenders, SessionCall,
 };
 use tokio::time::sleep;
 
-use super::audit::{Snapshot, require};
+use super::audit::{RECORD, Snapshot, require};
 use super::cluster::{HOUR, JobCluster, MS, SECOND, queue, setup};
 use super::defects::QueueDefect;
 use super::program::{ORDER, Step, Submission, Task, peak, slow, task};
@@ -242,6 +242,133 @@ async fn deletion_removes_the_jobs_of_an_entity_whose_record_is_gone() {
     assert_eq!(delayed_count(&cluster).await, 2);
 }
 
+/// Drops the record of an entity and leaves no note, as a restore or a host of release 0.4.0 does.
+fn drop_record(cluster: &JobCluster, id: &str) {
+    cluster.nodes.memory.rows.lock().remove(&format!("state/order/{id}")).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_removes_the_jobs_in_queues_that_neither_a_record_nor_a_note_names() {
+    let mut cluster = start().await;
+    let ids = ["acme/outside", "acme/itself", "acme/unhosted", "acme/spared"];
+    for id in ids {
+        for tenant in [None, Some("acme".to_owned()), Some("zeta".to_owned())] {
+            Submission { tenant, ..delayed(1) }.place(&cluster.jobs, id).await.unwrap();
+        }
+    }
+    settled(&cluster).await;
+    cluster.stop(last_host(&cluster)).await;
+    ids.iter().for_each(|id| drop_record(&cluster, id));
+
+    cluster.nodes.caller.delete(ORDER, "acme/unhosted").await.unwrap();
+    assert_eq!(delayed_count(&cluster).await, 9);
+
+    cluster.host_orders().await;
+    goodbye(2).place(&cluster.jobs, "acme/itself").await.unwrap();
+    settled(&cluster).await;
+    assert_eq!(delayed_count(&cluster).await, 6);
+
+    // A new host has read no list for an earlier deletion.
+    cluster.stop(last_host(&cluster)).await;
+    cluster.host_orders().await;
+    delayed(3).place(&cluster.jobs, "acme/outside").await.unwrap();
+    cluster.nodes.caller.delete(ORDER, "acme/outside").await.unwrap();
+    assert_eq!(delayed_count(&cluster).await, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_removes_a_job_that_waits_as_a_message_without_a_record() {
+    // The larger number of messages fills a page.
+    for further in [0, 300] {
+        let mut cluster = start().await;
+        cluster.stop(cluster.owner().await).await;
+        for token in 0..further {
+            delayed(token).place(&cluster.jobs, "b").await.unwrap();
+        }
+        delayed(1).place(&cluster.jobs, "a").await.unwrap();
+        cluster.stop(last_host(&cluster)).await;
+        drop_record(&cluster, "a");
+
+        erase(&cluster, "a").await.unwrap();
+        cluster.add(queue()).await;
+        cluster.host_orders().await;
+        settled(&cluster).await;
+        assert_eq!(delayed_count(&cluster).await, further);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_that_has_not_noted_its_senders_is_asked_until_it_has_collected_them() {
+    let mut cluster = start().await;
+    for id in ["a", "b"] {
+        delayed(1).place(&cluster.jobs, id).await.unwrap();
+    }
+    cluster.fill(300, |jobs, token| jobs.enqueue(&task(token, &[])).delay(HOUR)).await;
+    let queue_host = cluster.owner().await;
+    cluster.stop(last_host(&cluster)).await;
+    cluster.stop(queue_host).await;
+    ["a", "b"].iter().for_each(|id| drop_record(&cluster, id));
+
+    // The record is as an owner of release 0.4.0 writes it.
+    let mut record = cluster.snapshot().await.record;
+    record.senders = QueueSenders::default();
+    record.timer_ms = None;
+    let row = encode(&BTreeMap::from([("state", encode(&record))]));
+    cluster.nodes.memory.rows.lock().insert(RECORD.to_owned(), row);
+
+    erase(&cluster, "a").await.unwrap();
+    let queue_host = cluster.add(queue()).await;
+    cluster.until(|it| it.delayed == 301).await;
+    cluster.until_stored(|it| it.record.senders.cursor.is_none()).await;
+
+    cluster.skip(HOUR / 60);
+    cluster.nodes.caller.delete(ORDER, "b").await.unwrap();
+    assert_eq!(delayed_count(&cluster).await, 300);
+
+    // Another kind does not wait for this queue.
+    cluster.stop(queue_host).await;
+    cluster
+        .nodes
+        .memory
+        .rows
+        .lock()
+        .insert("state/other/a".to_owned(), encode(&BTreeMap::from([("state", encode(&1))])));
+    assert_eq!(cluster.nodes.caller.delete("other", "a").timeout(10 * SECOND).await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn entity_that_deletes_itself_leaves_no_message_to_a_dropped_queue() {
+    let mut cluster = start().await;
+    for id in ["early", "emptied", "removed"] {
+        plain(1).place(&cluster.jobs, id).await.unwrap();
+    }
+    delayed(2).place(&cluster.jobs, "other").await.unwrap();
+    cluster.until(|it| [it.done, it.delayed] == [3, 1]).await;
+    settled(&cluster).await;
+    cluster.stop(cluster.owner().await).await;
+
+    let deletion = Submission { deletes: true, omits_job: true, ..Submission::default() };
+    let is_answered = |it: &Snapshot| it.messages == 0;
+
+    // The queue still has a job, so the request has to wait.
+    deletion.place(&cluster.jobs, "early").await.unwrap();
+    sleep(5 * SECOND).await;
+    assert_eq!(cluster.snapshot().await.messages, 1);
+    cluster.queue.select().delete().await.unwrap();
+    cluster.queue.remove().await.unwrap();
+    cluster.until_stored(is_answered).await;
+
+    deletion.place(&cluster.jobs, "removed").await.unwrap();
+    cluster.until_stored(is_answered).await;
+
+    let host = cluster.add(queue()).await;
+    cluster.until(|_| true).await;
+    cluster.stop(host).await;
+    deletion.place(&cluster.jobs, "emptied").await.unwrap();
+    settled(&cluster).await;
+    assert_eq!(cluster.jobs.queues("").await.unwrap().len(), 1);
+}
+
 #[tokio::test(start_paused = true)]
 async fn deletion_removes_the_jobs_in_any_number_of_queues() {
     for expires in [false, true] {
@@ -349,7 +476,8 @@ async fn deletion_waits_for_a_queue_without_a_host_only_until_that_is_removed() 
     operator.delete(ORDER, "acme/a").wait_only().timeout(60 * SECOND).await.unwrap();
     assert_eq!(settled(&cluster).await.messages, 0);
 
-    // The notes are gone, so a further deletion asks no queue.
+    // The next list lacks the queues, so a further deletion asks none.
+    cluster.skip(HOUR / 60);
     erase(&cluster, "acme/b").await.unwrap();
     assert!(!cluster.nodes.memory.rows.lock().keys().any(|key| key.starts_with("inbox/")));
 }

@@ -210,6 +210,9 @@ pub(super) struct Submission {
     /// True if the request also deletes its entity.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) deletes: bool,
+    /// True if the request enqueues nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) omits_job: bool,
     /// True if the entity expires with the request, which leaves its jobs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) expires: bool,
@@ -298,7 +301,7 @@ impl EntityInstance for Orders {
                 }
                 if let Some(id) = &new.cancels {
                     cancel_from_entity(&self.0, &mut actions.lock(), id)?;
-                } else {
+                } else if !new.omits_job {
                     let enqueue = enqueue_from_entity(&self.0, &job.address, &actions, &new.task)?;
                     let enqueue = with_options!(enqueue, new);
                     let enqueue = new.tenant.iter().fold(enqueue, |job, tenant| job.tenant(tenant));

@@ -1,12 +1,17 @@
-//! Answers to a deletion for queues that neither exist nor have a host, as after a program has dropped its queues.
+//! Answers to a deletion for queues that have neither jobs nor a host, as after a program has dropped its queues.
 //!
-//! Records and notes still name such a queue, so deletions ask it. The node that waits for a deletion answers in its place.
+//! Records and notes still name such a queue, so deletions ask it. The host of the deleted entity answers in its place, and so
+//! do the node that waits for a deletion and the node that removes the queue.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
+use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use crate::address::{EntityAddress, QUEUE_KIND};
 use crate::error::{EntityStoreError, Error};
@@ -20,7 +25,70 @@ use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::{EntityStore, for_each_row};
 use crate::wire::EntityMessage;
-use crate::wire::erasure::{ERASE_JOBS_REQUEST, ERASURE_RECEIPT, ErasureReceipt};
+use crate::wire::erasure::{ERASE_JOBS_REQUEST, ERASURE_RECEIPT, ErasureReceipt, QueueContent};
+
+/// Time for which a host collects the requests to a queue, so that they share an epoch and a commit.
+const ANSWER_DELAY: Duration = Duration::from_secs(1);
+
+/// Queues without a host for which this host will answer soon.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct PlannedAnswers(Arc<Mutex<BTreeSet<EntityAddress>>>);
+
+impl PlannedAnswers {
+    /// Returns the task that answers for a queue which has got a message; `None` if such a task already waits.
+    pub(crate) fn plan(
+        &self,
+        runtime: &EntityRuntime,
+        queue: EntityAddress,
+    ) -> Option<impl Future<Output = ()> + use<>> {
+        if !self.0.lock().insert(queue.clone()) {
+            return None;
+        }
+
+        let planned = self.clone();
+        let runtime = runtime.clone();
+        Some(async move {
+            sleep(ANSWER_DELAY).await;
+            planned.0.lock().remove(&queue);
+            if let Ok(table) = runtime.0.directory.view() {
+                // After a failure, the answer to the next deletion takes these requests too.
+                drop(Box::pin(answer_all(&runtime, &table, &queue)).await);
+            }
+        })
+    }
+}
+
+/// Answers the deletions that wait for a queue, if that has neither jobs nor a host.
+///
+/// # Errors
+///
+/// [`Error`] if the voters or the store do not respond.
+pub async fn answer_for_queue(runtime: &EntityRuntime, queue: &EntityAddress) -> Result<(), Error> {
+    answer_all(runtime, &runtime.read_table().await?, queue).await
+}
+
+async fn answer_all(
+    runtime: &EntityRuntime,
+    table: &PlacementTable,
+    queue: &EntityAddress,
+) -> Result<(), Error> {
+    let Some((marker, _)) = &table.marker else { return Ok(()) };
+    if !is_unhosted(table, queue) || runtime.check_kind_access(QUEUE_KIND).is_err() {
+        return Ok(());
+    }
+    let store = runtime.0.parts.stores.open_marked(marker).await?;
+
+    // If a round leaves the same requests, a host or another node has taken over.
+    let mut earlier = Vec::new();
+    while let Some((_, requests)) = read_requests(runtime, &*store, queue).await?
+        && !requests.is_empty()
+        && requests != earlier
+    {
+        Box::pin(send_receipts(runtime, table, &*store, queue)).await?;
+        earlier = requests;
+    }
+    Ok(())
+}
 
 /// Answers for the absent queues that a deleted entity awaits, or for one queue. Returns a queue that needs a host.
 pub(super) async fn answer(
@@ -65,7 +133,7 @@ pub(super) async fn answer(
     Ok(needs_host)
 }
 
-/// Returns the record of an absent queue, and the keys of the first requests of deletions. `None` if only a host can go on.
+/// Returns the record of a queue without jobs, and the keys of the first requests of deletions. `None` if only a host can go on.
 async fn read_requests(
     runtime: &EntityRuntime,
     store: &dyn EntityStore,
@@ -83,7 +151,8 @@ async fn read_requests(
     let requests: Vec<_> = leading.map(|(key, _)| key.clone()).filter(may_answer).collect();
 
     let is_stuck = requests.is_empty() && !page.rows.is_empty();
-    Ok((record.state.is_none() && !is_stuck).then_some((record, requests)))
+    let is_empty = matches!(QueueContent::of(record.state.as_deref()), QueueContent::Empty);
+    Ok((is_empty && !is_stuck).then_some((record, requests)))
 }
 
 /// Replaces the first requests by their receipts, which the hosts of the entities find by their sweeps.
@@ -120,7 +189,7 @@ async fn send_receipts(
         writes.insert(key, None);
     }
 
-    // The record keeps only its stamp, so that the reports of a new queue with that name are behind these receipts.
+    // The record keeps its stamp, so that later reports of a queue with that name are behind these receipts.
     record.plan_cleanup(now_ms);
     writes.extend(record.due_rows(queue));
     writes.insert(rows::state(queue), record.to_row());

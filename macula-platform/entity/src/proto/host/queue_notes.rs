@@ -14,25 +14,26 @@ use crate::placement::kind_queues::{KindQueues, NotedQueue};
 /// Time after which a note is written again that the table does not show.
 const REWRITE_DELAY: Duration = Duration::from_secs(10);
 
-/// Function that tells whether the access rules of this node allow a message to a queue.
-pub(crate) type QueueAccess = Box<dyn Fn(&EntityAddress) -> bool + Send>;
+/// Function that returns the queues which the deletion of an entity asks, from the notes and from all else that the node knows.
+pub(crate) type QueueFinder = Box<dyn Fn(&EntityAddress, &KindQueues) -> Vec<EntityAddress> + Send>;
 
 #[derive(derive_more::Debug, Default)]
 pub(crate) struct HostQueueNotes {
     pub(super) stored: KindQueues,
     /// Times at which notes were written that the table did not show then.
     written: BTreeMap<(Arc<str>, NotedQueue), Instant>,
-    /// `None` allows all queues.
+    /// Without this function, a deletion asks the noted queues.
     #[debug(skip)]
-    pub(crate) access: Option<QueueAccess>,
+    pub(crate) finder: Option<QueueFinder>,
 }
 
 impl HostQueueNotes {
     /// Returns the queues that the deletion of an entity asks beside those in its record.
-    pub(super) fn of_entity(&self, entity: &EntityAddress) -> impl Iterator<Item = EntityAddress> {
-        // The store would refuse the whole commit, and so each deletion in the kind.
-        let is_allowed = |queue: &EntityAddress| self.access.as_ref().is_none_or(|may| may(queue));
-        self.stored.of_entity(entity).filter(is_allowed)
+    pub(super) fn of_entity(&self, entity: &EntityAddress) -> Vec<EntityAddress> {
+        match &self.finder {
+            Some(find) => find(entity, &self.stored),
+            None => self.stored.of_entity(entity).collect(),
+        }
     }
 
     /// Notes the queues of an entity without data, and empties its record once that is obsolete.

@@ -24,8 +24,7 @@ pub fn serve_job_output(runtime: &EntityRuntime, source: Arc<dyn JobOutputSource
 ///
 /// # Errors
 ///
-/// [`Error::Forbidden`] without the right to the queue, [`Error::Unsupported`] from a node of release 0.3.0, and
-/// [`Error::Unavailable`] without a response.
+/// [`Error::Forbidden`] without the right to the queue, and [`Error::Unavailable`] without a response.
 pub async fn read_job_output(
     runtime: &EntityRuntime,
     node: NodeId,

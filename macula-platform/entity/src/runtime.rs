@@ -30,7 +30,6 @@ use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 
 use crate::address::{EntityAddress, EntityAddressInternals as _, QUEUE_KIND};
-use crate::compat;
 use crate::config::Config;
 use crate::error::Error;
 use crate::kind::KindRuntime;
@@ -163,13 +162,6 @@ pub trait EntityRuntimeInternals {
     /// [`Error::Forbidden`].
     fn check_kind_access(&self, kind: &str) -> Result<(), Error>;
 
-    /// Checks that this node knows no host of queues with release 0.3.0, which lacks a feature.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Conflict`].
-    fn check_queue_hosts(&self, feature: &str) -> Result<(), Error>;
-
     /// Returns the next number of a sequence that begins at a random point in each process.
     #[must_use]
     fn next_job_serial(&self) -> u64;
@@ -273,16 +265,6 @@ impl EntityRuntimeInternals for EntityRuntime {
 
     fn check_kind_access(&self, kind: &str) -> Result<(), Error> {
         self.check_part(|| EntityAddress::access_pattern(kind, ""))
-    }
-
-    fn check_queue_hosts(&self, feature: &str) -> Result<(), Error> {
-        let table = self.0.directory.view().unwrap_or_default();
-        if table.kinds.get(QUEUE_KIND).is_none_or(compat::allows_extended) {
-            return Ok(());
-        }
-        Err(Error::Conflict(format!(
-            "{feature} is not available while a host of queues runs release 0.3.0. Nothing was changed: upgrade all hosts"
-        )))
     }
 
     fn next_job_serial(&self) -> u64 {

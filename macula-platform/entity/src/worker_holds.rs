@@ -13,9 +13,7 @@ use macula_platform_store::kv::{self, Kv, StoreClientInternals as _};
 use tokio::time::sleep;
 
 use crate::address::QUEUE_KIND;
-use crate::compat;
 use crate::error::Error;
-use crate::placement::table::PlacementTable;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 
 /// Time for which a hold outlasts its last renewal.
@@ -36,19 +34,14 @@ impl WorkerHold {
     ///
     /// # Errors
     ///
-    /// [`Error::Forbidden`] without the right to all queues, [`Error::Conflict`] beside a host that ignores holds, or another
-    /// [`Error`] if the voters do not respond.
+    /// [`Error::Forbidden`] without the right to all queues, or another [`Error`] if the voters do not respond.
     pub async fn take(runtime: &EntityRuntime, worker: u64) -> Result<Self, Error> {
         runtime.check_kind_access(QUEUE_KIND)?;
-        // Only a renewal extends a lease. So this check just saves writes, and the node's own table is enough.
-        if let Ok(table) = runtime.0.directory.view() {
-            check_hosts(&table)?;
-        }
         let kv = client(runtime);
 
         // Each lease has its own key, so that the late write of an earlier hold cannot replace this one.
         let lease = kv.grant_private(TTL).await?.lease;
-        let key = format!("{}{worker}/{lease}", prefix("hold")).into();
+        let key = format!("{}{worker}/{lease}", prefix()).into();
         let put = TxnOp::Put { key, value: Bytes::new(), lease: Some(lease) };
         kv.txn(Txn { then: vec![put], ..Txn::default() }).await?;
         Ok(Self(lease))
@@ -67,7 +60,6 @@ impl WorkerHold {
             }
             error => error.into(),
         })?;
-        check_hosts(&read_hosts(&kv).await?)?;
         Ok(self)
     }
 
@@ -80,7 +72,7 @@ impl WorkerHold {
     pub async fn missing(runtime: &EntityRuntime, workers: Vec<u64>) -> BTreeSet<u64> {
         let kv = client(runtime);
         let reads = stream::iter(workers).map(move |worker| {
-            let mut pages = kv.prefix(format!("{}{worker}/", prefix("hold")));
+            let mut pages = kv.prefix(format!("{}{worker}/", prefix()));
             async move {
                 let page = pages.next().await.ok()?;
                 page.is_none_or(|page| page.items.is_empty()).then_some(worker)
@@ -95,24 +87,7 @@ fn client(runtime: &EntityRuntime) -> Kv {
     runtime.0.parts.kv.for_new_user().timeout(TIMEOUT)
 }
 
-pub(crate) fn prefix(table: &str) -> String {
-    format!("{PLACEMENT}kinds/{QUEUE_KIND}/{table}/")
-}
-
-async fn read_hosts(kv: &Kv) -> Result<PlacementTable, Error> {
-    let mut table = PlacementTable::default();
-    let mut pages = kv.prefix(prefix("host"));
-    while let Some(page) = pages.next().await? {
-        page.items.iter().for_each(|(key, item)| table.apply(key, Some(item), 0));
-    }
-    Ok(table)
-}
-
-/// Checks that each host of queues respects holds.
-fn check_hosts(table: &PlacementTable) -> Result<(), Error> {
-    // The same release has introduced holds and extended records.
-    if table.kinds.get(QUEUE_KIND).is_none_or(compat::allows_extended) {
-        return Ok(());
-    }
-    Err(Error::Conflict("a host of queues runs release 0.3.0, which ignores holds".to_owned()))
+/// Returns the prefix of the keys of all holds.
+pub(crate) fn prefix() -> String {
+    format!("{PLACEMENT}kinds/{QUEUE_KIND}/hold/")
 }

@@ -175,9 +175,9 @@ impl QueueLink {
         Input::Watched(reply.ok().map(|reply| decode("the reply", &reply).unwrap_or(false)))
     }
 
-    async fn wait(self: Arc<Self>, worker: Option<u64>) -> Input {
+    async fn wait(self: Arc<Self>, worker: u64) -> Input {
         let queue = self.runner.queue.clone();
-        let request = worker.map_or(Request::Wait, Request::WaitAs).message();
+        let request = Request::WaitAs(worker).message();
         let reply = EntityClient::for_parked_calls(&self.jobs.0.entities)
             .call_idempotent(queue, request, PULL_INTERVAL)
             .await;

@@ -123,8 +123,7 @@ async fn until_arrived(
     while TokioClock.now() < deadline {
         let request = Request::SearchInbox { job, from: from.clone() };
         match request.send(&jobs.0.entities, to, TIMEOUT).await {
-            // An owner of release 0.3.0 gives the job in a message another number.
-            Ok(InboxSearch::Absent) | Err(Error::Unsupported(_)) => return Ok(()),
+            Ok(InboxSearch::Absent) => return Ok(()),
             Ok(InboxSearch::Next(id)) => {
                 from = id;
                 continue;

@@ -102,10 +102,6 @@ impl QueueInstance {
                 let found = Box::pin(arrival::search(&rows, &turn.address, *job, from)).await?;
                 return Ok(TurnOutcome { reply: encode(&found), ..TurnOutcome::default() });
             }
-            // The sender of a message has checked the hosts, and cannot learn of a refusal.
-            Request::Cancel { spares_running, .. } if turn.is_call() => {
-                *spares_running = self.entities.check_queue_hosts("a cancellation").is_err();
-            }
             Request::Remove => {
                 let has_host = Box::pin(self.entities.has_host(QUEUE_KIND)).await?;
                 if !has_host {

@@ -18,21 +18,13 @@ impl QueueRef {
     ///
     /// # Errors
     ///
-    /// Those of each method, and [`Error::Conflict`] for a running job while a host of queues has release 0.3.0. An owner of
-    /// that release gives [`Error::Unsupported`].
+    /// Those of each method.
     #[doc(alias("abort", "kill"))]
     pub async fn cancel(&self, id: &str) -> Result<bool, Error> {
         let job = self.number_of(id)?;
         let to = address(None, &self.name)?;
-        let cancel = || self.send(Request::Cancel { job, spares_running: false });
-
-        match arrival::ask(&self.jobs, &to, job, TIMEOUT, cancel).await {
-            Err(Error::Unsupported(_)) => Err(Error::Unsupported(format!(
-                "the owner of the queue {:?} has a release that cannot cancel jobs: upgrade it, or delete a job that waits",
-                self.name
-            ))),
-            result => result,
-        }
+        let cancel = || self.send(Request::Cancel { job });
+        arrival::ask(&self.jobs, &to, job, TIMEOUT, cancel).await
     }
 }
 
@@ -40,7 +32,7 @@ impl QueueRef {
 ///
 /// # Errors
 ///
-/// [`Error::Invalid`], [`Error::Forbidden`], or [`Error::Conflict`] beside a host of queues with release 0.3.0.
+/// [`Error::Invalid`] or [`Error::Forbidden`].
 pub fn cancel_from_entity(
     entities: &EntityRuntime,
     actions: &mut TurnActions,
@@ -52,9 +44,7 @@ pub fn cancel_from_entity(
     };
     let to = address(None, queue)?;
     entities.check_access(&to)?;
-    entities.check_queue_hosts("the cancellation of a job by an entity")?;
 
-    // After a rollback, an owner reads only the body, and would repeat an unknown one for ever. So the body has no effect.
     let name = format!("{CANCEL_JOB_PREFIX}{number}");
-    actions.tell(to, EntityMessage { name, ..Request::Wait.message() })
+    actions.tell(to, EntityMessage { name, ..Request::Empty.message() })
 }

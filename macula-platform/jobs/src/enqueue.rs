@@ -215,7 +215,7 @@ impl<E, J: Job> EntityEnqueue<'_, E, J> {
 
     /// Returns the id of the job, which its handler and its report have too. The id is valid once the request has committed.
     ///
-    /// The request fails if the job has `once` or `unique`, or while a host of queues runs release 0.3.0.
+    /// The request fails if the job has `once` or `unique`.
     #[must_use]
     pub fn id(mut self) -> String {
         // Consecutive numbers share the pages of the index. Two processes practically never meet among 2^62 of them.
@@ -252,8 +252,5 @@ fn tell(
     new.begin_delay(ceil_ms(TokioClock.since_epoch()));
     new.check()?;
     entities.check_access(&to)?;
-    if ENTITY_NUMBERS.contains(&new.job.id) {
-        entities.check_queue_hosts("the id of an entity's job")?;
-    }
     actions.tell(to, Request::Enqueue(vec![new]).message())
 }

@@ -234,13 +234,8 @@ impl OutputReader {
 
     /// Returns an error of the owner, unless a takeover or a deploy can still end it.
     fn tolerate(&mut self, error: Error) -> Result<(), Error> {
-        let is_outage = matches!(
-            error,
-            Error::Unavailable(_)
-                | Error::Overloaded(_)
-                | Error::Unknown(_)
-                | Error::Unsupported(_)
-        );
+        let is_outage =
+            matches!(error, Error::Unavailable(_) | Error::Overloaded(_) | Error::Unknown(_));
         let since = *self.outage_since.get_or_insert(self.round_at);
         match error {
             _ if is_outage && TokioClock.now() - since < self.timeout => Ok(()),

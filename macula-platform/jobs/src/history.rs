@@ -1,6 +1,6 @@
 //! History of a job: its latest failed attempts, and its retries by operators. The history is a stored format.
 //!
-//! A job that succeeds at once has none, and so pays nothing. An owner of release 0.3.0 drops the history of a job that it writes.
+//! A job that succeeds at once has none, and so pays nothing.
 
 use macula_core::identity::NodeId;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub struct JobHistoryEntry {
     pub at_ms: u64,
     /// The event.
     pub kind: JobHistoryKind,
-    /// Node of the attempt. A worker of release 0.3.0 does not tell it.
+    /// Node of the attempt, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<NodeId>,
     /// First [`HISTORY_ERROR_LEN_MAX`] bytes of the error of the attempt.

@@ -21,7 +21,7 @@ pub(crate) type IndexPageChanges = BTreeMap<u8, Bytes>;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct JobIndex {
-    /// Version of the rows that the index describes. An owner of release 0.3.0 drops the field, which marks the index as stale.
+    /// Version of the rows that the index describes. With another version, or without this field, the index is stale.
     pub(crate) version: u64,
     /// Number from which no page exists.
     pub(crate) end_page: u64,

@@ -13,6 +13,7 @@
 //! | output of attempts | `output` on the node of the worker, and `follow` |
 //! | operators | `operator`, `selection`, `status` |
 //! | interface to the node | `node` |
+//! | earlier releases | `compat` |
 
 // Design decisions: `docs/design.md#jobs`.
 
@@ -24,6 +25,7 @@ mod behavior;
 mod bulk;
 mod cancel;
 mod client;
+mod compat;
 mod config;
 mod cron;
 mod dependency;

@@ -63,7 +63,7 @@ impl QueueRef {
     pub async fn get(&self, id: &str) -> Result<Option<StoredJob>, Error> {
         let number = self.number_of(id)?;
         match self.get_without_scan(id).await {
-            Err(error) => self.find_without_index(number, error).await,
+            Err(error) => self.find_without_index(number, error).await.map(Some),
             found => found,
         }
     }
@@ -85,15 +85,10 @@ impl QueueRef {
         })
     }
 
-    /// Reads the lists of an owner that has refused a search: one of release 0.3.0, or one that still builds its index.
-    async fn find_without_index(
-        &self,
-        number: u64,
-        refusal: Error,
-    ) -> Result<Option<StoredJob>, Error> {
+    /// Reads the lists of an owner that has refused a search, because it still builds its index.
+    async fn find_without_index(&self, number: u64, refusal: Error) -> Result<StoredJob, Error> {
         match refusal {
-            Error::Unsupported(_) => self.scan(number).await,
-            Error::Overloaded(_) => self.scan(number).await?.ok_or(refusal).map(Some),
+            Error::Overloaded(_) => self.scan(number).await?.ok_or(refusal),
             _ => Err(refusal),
         }
     }
@@ -153,13 +148,7 @@ impl QueueRef {
     ///
     /// A job that creates the queue again within 30 s finds its options, which stay only if a running node has them.
     pub async fn remove(&self) -> Result<(), Error> {
-        loop {
-            match self.send(Request::Purge).await {
-                Ok(true) => {}
-                Ok(false) | Err(Error::Unsupported(_)) => break,
-                Err(error) => return Err(error),
-            }
-        }
+        while self.send::<bool>(Request::Purge).await? {}
         self.send::<()>(Request::Remove).await?;
 
         // Deleted entities may have waited for the jobs of this queue. After a failure, the next deletion answers them.
@@ -197,12 +186,11 @@ impl QueueRef {
         let number = self.number_of(id)?;
         let to = address(None, &self.name)?;
         let change = || self.send(Request::ChangeOne(repair, number));
-        let found = match arrival::ask(&self.jobs, &to, number, TIMEOUT, change).await {
+        let job = match arrival::ask(&self.jobs, &to, number, TIMEOUT, change).await {
             Err(error) => self.find_without_index(number, error).await?,
             changed => return changed,
         };
 
-        let Some(job) = found else { return Ok(false) };
         let refusal = repair.refusal(job.state, job.report_to.is_some());
         let change = Request::Change(repair, vec![job.position]);
         if refusal.is_none() && self.send::<JobChangeReply>(change).await?.changed > 0 {

@@ -97,7 +97,7 @@ impl QueueOption {
         (self.copy)(options, &QueueOptions::default());
     }
 
-    /// Returns true if a node has set the option. An owner of release 0.3.0 keeps the values, and drops their sources.
+    /// Returns true if a node has set the option. A value may lack its source, for example after a full store.
     pub(crate) fn is_set(&self, record: &QueueRecord) -> bool {
         record.option_sources.contains_key(self.name) || !self.is_default(&record.options)
     }

@@ -111,7 +111,7 @@ async fn send_all(jobs: Jobs, to: EntityAddress) {
         let request = batch.request();
         let reply = send_batch(&jobs, &to, &request, batch.timeout).await;
 
-        // An owner of release 0.3.0, or with a store without wide commits, finds the batch invalid. A quota may take a part.
+        // An owner whose store takes no wide commit finds the batch invalid. A quota may take a part.
         if batch.is_wide && matches!(reply, Err(Error::Invalid(_) | Error::Full(_))) {
             narrow_until = TokioClock.now() + NARROW_TIME;
             put_back(&jobs, &to, batch.jobs);

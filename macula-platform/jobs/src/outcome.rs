@@ -114,8 +114,7 @@ async fn until_ended(queue: &QueueRef, id: &str) -> Result<AwaitedJob, Error> {
     arrival::ask(&queue.jobs, &to, number, Duration::MAX, wait).await
 }
 
-const NO_OUTPUT: &str =
-    "its output was not kept: it began before the queue had a `result_ttl`, or on release 0.3.0";
+const NO_OUTPUT: &str = "its output was not kept: it began before the queue had a `result_ttl`";
 
 fn decode_output<T: DeserializeOwned>(output: Option<Bytes>) -> Result<T, String> {
     // A type without data has only one value, so no output is needed to know it.

@@ -67,6 +67,7 @@ use bytes::Bytes;
 use macula_core::machine::Machine;
 use macula_platform_entity::{Error, RowPage, TurnActions, TurnSignals};
 
+use crate::compat;
 use crate::record::QueueRecord;
 use crate::rows::{JOB_TABLES, decode, encode};
 use crate::wire::Request;
@@ -474,7 +475,7 @@ impl QueueOwner {
             declares_queue: !txn.is_stored && matches!(request, Request::Declare(_)),
             // Quotas refuse only calls, because the job in a message was stored before. So were the jobs that a rebuild counts.
             can_grow: is_call && !matches!(request, Request::Rebuild),
-            parks: matches!(request, Request::Wait | Request::WaitAs(_)),
+            parks: matches!(request, Request::WaitAs(_)),
             is_pull: matches!(request, Request::Pull(_)),
             stage: QueueStage::Load(request),
             txn,
@@ -515,7 +516,7 @@ impl QueueOwner {
                     self.standby.expire(txn, now);
 
                     // The stage ends here, so nothing sees the placeholder.
-                    let request = mem::replace(request, Request::Wait);
+                    let request = mem::replace(request, Request::Empty);
                     let mut operation = QueueOperation::begin(
                         txn,
                         request,
@@ -603,7 +604,7 @@ impl QueueRequest {
     const fn only_waits(&self) -> bool {
         matches!(
             self.request,
-            Request::Pull(_) | Request::Wait | Request::WaitAs(_) | Request::Timer
+            Request::Pull(_) | Request::WaitAs(_) | Request::Timer | Request::Empty
         )
     }
 
@@ -624,6 +625,10 @@ impl QueueRequest {
 
     /// Refuses the requests that need no look at the record.
     fn check(&self) -> Result<(), Error> {
+        if self.is_call {
+            compat::check_caller(&self.queue, &self.request)?;
+        }
+
         let Request::Enqueue(jobs) = &self.request else { return Ok(()) };
         if self.is_call && self.is_store_full {
             let name = &self.queue;

@@ -11,7 +11,7 @@
 //! 2. No owner takes a claim back before [`Timer::Lease`]. At that time the running jobs are cancelled.
 //! 3. A result is sent until a reply has closed its claim.
 //! 4. Each [`Output::Run`] takes a slot, and only [`Input::Freed`] returns it.
-//! 5. A cancelled attempt has no result. So the next pull gives its job back, and no owner of any release counts it.
+//! 5. A cancelled attempt has no result. So the next pull gives its job back, and no owner counts it.
 //!    Two kinds of claims end with [`AttemptEnd::Lost`] instead. A revoked one has to be named until its job has ended. One
 //!    whose lease has *lapsed* here has to be counted, because its job may be what blocks this worker.
 //!
@@ -26,8 +26,7 @@
 //!   was written, and the time that was left then is still left at the sending of the renewal.
 //!
 //! A worker that is cut off from the owner and the voters gets neither, and stops in time. Voters without a quorum look the
-//! same to the worker, so it stops then too. An owner of release 0.3.0 ignores holds, so a renewal fails beside such a host.
-//! If one joins after a renewal, it still has to count the time that was left. Workers of that release take no holds.
+//! same to the worker, so it stops then too.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -100,8 +99,8 @@ pub(crate) enum Output {
     Declare,
     /// The reply is of no use after this time.
     Pull(JobPull, Duration),
-    /// Parks a call, with the id of the worker if the owner reserves jobs.
-    Wait(Option<u64>),
+    /// Parks a call for the worker with this id.
+    Wait(u64),
     Run(JobClaim, JobEntry),
     /// The text is the cause.
     Cancel(JobClaim, String),
@@ -308,19 +307,19 @@ impl JobPuller {
             results,
             // Each unsent result counts against the slots, so that results do not pile up behind new claims.
             slots: self.free_slots().saturating_sub(unsent_results),
-            takes_reserved: true,
             ..JobPull::default()
         };
         self.outputs.push_back(Output::Pull(pull, self.safe_time()));
     }
 
     fn finish_pull(&mut self, now: Instant, reply: Option<PullReply>) {
-        let Some((sent_at, PullReply { mut closed, jobs, reserves, pause_ms, revoked })) =
+        let Some((sent_at, PullReply { mut closed, jobs, pause_ms, revoked, .. })) =
             self.sent_at.take().zip(reply)
         else {
             return self.timers.set(Timer::Pull, now + RETRY_DELAY);
         };
 
+        // An owner of release 0.4.0 lists the revoked claims as closed too.
         closed.retain(|claim| !revoked.contains(claim));
         for claim in revoked {
             if !self.running.contains(&claim) {
@@ -336,7 +335,7 @@ impl JobPuller {
         self.has_claims = has_open_claims || !jobs.is_empty();
 
         // After a change, the last pull may have offered slots that the worker no longer has.
-        let is_on_standby = reserves && (self.free_slots() > 0 || self.has_changed);
+        let is_on_standby = self.free_slots() > 0 || self.has_changed;
         self.standby_until = is_on_standby.then(|| now + STANDBY_TTL);
 
         self.renew_lease(now, sent_at);
@@ -370,7 +369,7 @@ impl JobPuller {
             self.pull_by(now + Duration::from_millis(pause_ms).min(PULL_INTERVAL));
         } else if !is_urgent && self.free_slots() > 0 && !self.is_parked {
             self.is_parked = true;
-            self.outputs.push_back(Output::Wait(reserves.then_some(self.id)));
+            self.outputs.push_back(Output::Wait(self.id));
         }
     }
 
@@ -393,7 +392,7 @@ impl JobPuller {
             Some(true) => self.pull_by(now),
             // A signal and the time limit give the same reply. Another watch tells them apart, and needs no write.
             Some(false) => self.timers.set(Timer::Watch, now + WATCH_DELAY),
-            // An owner of release 0.3.0 refuses each watch, so the next one waits for a pull.
+            // After a failure, the next watch waits for the reply to a pull.
             None => {}
         }
     }

@@ -251,7 +251,7 @@ pub(crate) enum ErasurePhase {
     InPass,
 }
 
-/// State of the results and of the expiry of dead letters. An owner derives all of it again after release 0.3.0 has dropped it.
+/// State of the results and of the expiry of dead letters. If a record lacks it, the owner derives it from the rows.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct JobRetention {
@@ -312,7 +312,7 @@ pub(crate) struct QueueRecord {
     /// Number of the requests that have written rows. So equal records have equal rows.
     pub(crate) version: u64,
     pub(crate) options: QueueOptions,
-    /// True if a node has set an option. Only release 0.3.0 reads this.
+    /// Part of the stored format that has no meaning. Without this field, each record would count as one with unknown fields.
     pub(crate) has_options: bool,
     /// Sources of the options that nodes have set, by their names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -1,8 +1,7 @@
 //! Rest of an idle worker: it follows its queue, and sends no pulls, waits or declarations meanwhile.
 //!
 //! A rest lasts only while the follower's reply says that no job can start. Any other reply, and any error, ends the rest, and
-//! the worker polls again. So a rest loses no wake-up that a follower would not lose, and an owner up to release 0.3.0, which
-//! refuses to be followed, is polled all the time.
+//! the worker polls again. So a rest loses no wake-up that a follower would not lose.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -277,7 +277,7 @@ impl KeyTurns {
 impl JobEntry {
     /// Returns a number that grows in the order in which jobs have arrived.
     ///
-    /// An owner of release 0.3.0 drops `arrival`, and all deletions. So the job then rightly precedes each known deletion.
+    /// A stored job without its `arrival` precedes each deletion that the record has.
     pub(crate) fn order(&self) -> u64 {
         if ENTITY_NUMBERS.contains(&self.id) { self.arrival } else { self.id }
     }

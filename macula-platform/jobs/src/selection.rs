@@ -1,6 +1,6 @@
 //! Selection of jobs by state, key and error, and changes of all selected jobs.
 //!
-//! The caller's node filters the pages of the owner. So each request stays bounded, and owners of all releases can serve it.
+//! The caller's node filters the pages of the owner. So each request stays bounded.
 
 use std::collections::{BTreeSet, VecDeque};
 

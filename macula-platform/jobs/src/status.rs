@@ -47,7 +47,7 @@ pub struct QueueStatus {
     pub running: u64,
     /// Number of jobs that wait for their time.
     pub delayed: u64,
-    /// Number of the delayed jobs that have never failed; `None` under an owner of release 0.3.0, and until the next has counted.
+    /// Number of the delayed jobs that have never failed; `None` while the owner still counts them.
     pub scheduled: Option<u64>,
     /// Number of the other delayed jobs, which wait for a retry; `None` at the same times.
     pub retrying: Option<u64>,
@@ -71,7 +71,7 @@ pub struct QueueStatus {
     pub undecodable: Option<(u64, String)>,
     /// The schedules.
     pub schedules: Vec<ScheduleStatus>,
-    /// The options for the whole queue. An owner of release 0.3.0 reports none.
+    /// The options for the whole queue.
     pub options: Vec<QueueOptionStatus>,
     /// True if the stored record cannot be decoded. Then only the name is known, and the queue refuses all requests but a
     /// [rebuild](crate::QueueRef::rebuild).
@@ -90,7 +90,7 @@ pub struct QueueOptionStatus {
     pub value: String,
     /// False if no node has set the option, so that its default applies.
     pub is_set: bool,
-    /// Node that has set the value. Release 0.3.0 does not record it.
+    /// Node that has set the value, if that is known.
     pub node: Option<String>,
     /// Time at which the value was set, if that is known.
     pub set_ms: Option<u64>,
@@ -134,7 +134,7 @@ pub struct StoredJob {
     /// Priority of the job.
     #[serde(default)]
     pub priority: Priority,
-    /// Time for which the job was enqueued. Release 0.3.0 does not tell it.
+    /// Time for which the job was enqueued.
     #[serde(default)]
     pub scheduled_ms: Option<u64>,
     /// Time from which the job may run. For a job that has ended, this is the time of its end.
@@ -157,7 +157,7 @@ pub struct StoredJob {
     /// Id of the [user](crate::Enqueue::for_user) whose job this is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
-    /// Node on which the job runs. With a `result_ttl`, also that on which it has ended. Release 0.3.0 does not tell it.
+    /// Node on which the job runs. With a `result_ttl`, also that on which it has ended.
     #[serde(default)]
     pub node: Option<NodeId>,
     /// Time at which the running attempt has started, by the clock of the queue's owner.

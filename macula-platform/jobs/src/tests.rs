@@ -4,6 +4,7 @@ mod audit;
 mod bulk;
 mod cancellation;
 mod cluster;
+mod compat;
 mod damage;
 mod declarations;
 mod defects;

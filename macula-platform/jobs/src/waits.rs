@@ -1,6 +1,6 @@
 //! Parts of a queue's record that tell what its jobs wait for. Both are a stored format.
 //!
-//! An owner of release 0.3.0 drops both with its first write. A later owner then derives them from the rows again.
+//! If a record lacks them, the owner derives them from the rows.
 
 use serde::{Deserialize, Serialize};
 

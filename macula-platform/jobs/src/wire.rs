@@ -13,6 +13,7 @@ use macula_platform_entity::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::compat::ReleaseFlag;
 use crate::cron::Cron;
 use crate::encoding::encoded_as_tuple;
 use crate::limits::{JOB_LEN_MAX, JOB_USER_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
@@ -34,9 +35,10 @@ pub(crate) enum Request {
     Declare(QueueDeclaration),
     /// The reply is a [`PullReply`].
     Pull(JobPull),
-    /// The empty reply comes when a job can start.
-    Wait,
-    /// As `Wait`, and the reply also comes when a job is reserved for this worker.
+    /// Body of a message whose name stands for its request. By itself, this has no effect.
+    #[serde(rename = "wait")]
+    Empty,
+    /// The empty reply comes when a job can start, or is reserved for this worker.
     WaitAs(u64),
     /// The reply is true if one of these claims is revoked. Otherwise an empty reply comes when the worker should ask again.
     Watch {
@@ -46,9 +48,6 @@ pub(crate) enum Request {
     /// The reply is false if the job has ended before.
     Cancel {
         job: u64,
-        /// True if the next owner might forget the cancellation of a running job. The host sets this.
-        #[serde(skip)]
-        spares_running: bool,
     },
     /// Looks for a job among the messages from an id on. The reply is an [`InboxSearch`](crate::arrival::InboxSearch).
     SearchInbox {
@@ -62,8 +61,7 @@ pub(crate) enum Request {
     List(JobState, String, usize),
     /// The reply is a [`JobChangeReply`].
     Change(JobRepair, Vec<JobPosition>),
-    /// Finds a job by its number. The reply is an optional [`StoredJob`]. An owner of release 0.3.0 refuses this request and
-    /// the next four as unsupported.
+    /// Finds a job by its number. The reply is an optional [`StoredJob`].
     Get(u64),
     /// Changes a job by its number. The reply is false if there is no such job.
     ChangeOne(JobRepair, u64),
@@ -82,10 +80,10 @@ pub(crate) enum Request {
     /// The reply is true once that removal has ended.
     IsErased(ErasedEntities),
     Pause(bool),
-    /// Gives the option with this name its default. An owner of release 0.3.0 refuses this as unsupported.
+    /// Gives the option with this name its default.
     Unset(String),
     Remove,
-    /// The reply is a [`RebuildReply`]. An owner of release 0.3.0 refuses this as unsupported.
+    /// The reply is a [`RebuildReply`].
     Rebuild,
     /// Asks whether a worker with this declaration may rest. The reply is an optional [`IdleReply`], which the worker follows.
     Idle(Option<QueueDeclaration>),
@@ -204,7 +202,7 @@ pub(crate) struct QueueDeclaration {
     pub(crate) is_start: bool,
     /// `None` if the node sets no option for the cluster.
     pub(crate) options: Option<QueueOptions>,
-    /// Names of the options that the node sets. Release 0.3.0 sends none.
+    /// Names of the options that the node sets.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) named: BTreeSet<String>,
     /// The declaring node, as operators know it.
@@ -238,10 +236,9 @@ pub(crate) struct JobPull {
     pub(crate) results: Vec<(JobClaim, AttemptEnd)>,
     pub(crate) slots: usize,
     pub(crate) takes_suspect: bool,
-    /// True if the owner may reserve jobs for the next pull, and ask for a pause. Release 0.3.0 knows neither.
-    #[serde(default)]
-    pub(crate) takes_reserved: bool,
-    /// Node of the worker. Release 0.3.0 does not send it.
+    #[serde(default = "ReleaseFlag::absent")]
+    pub(crate) takes_reserved: ReleaseFlag,
+    /// Node of the worker.
     #[serde(default)]
     pub(crate) node: Option<NodeId>,
     /// True if a quota has just refused this request. Then the owner stores the results as in a full store.
@@ -253,13 +250,12 @@ pub(crate) struct PullReply {
     /// Claims in the request that the worker no longer has: their results are stored, or their lease has ended.
     pub(crate) closed: Vec<JobClaim>,
     pub(crate) jobs: Vec<(JobClaim, JobEntry)>,
-    /// True if the owner knows [`Request::WaitAs`].
     #[serde(default)]
-    pub(crate) reserves: bool,
+    pub(crate) reserves: ReleaseFlag,
     /// Time for which the owner keeps the other ready jobs for other workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pause_ms: Option<u64>,
-    /// Claims whose attempts have to end, and which last until then. `closed` has them too, for workers of release 0.3.0.
+    /// Claims whose attempts have to end, and which last until then. An owner of release 0.4.0 also lists them as closed.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) revoked: BTreeSet<JobClaim>,
 }
@@ -274,8 +270,8 @@ pub(crate) enum AttemptEnd {
     /// The delay is in milliseconds.
     Snoozed(u64),
     Undecodable(String),
-    /// The worker has cancelled the attempt. Unless the claim is revoked, the lease has lapsed at the worker, or that worker
-    /// runs release 0.3.0. An owner of release 0.4.0 only takes the job back.
+    /// The worker has cancelled the attempt. Unless the claim is revoked, the lease has lapsed at the worker.
+    /// An owner of release 0.4.0 only takes the job back.
     Lost,
 }
 
@@ -396,12 +392,9 @@ impl NewJob {
 }
 
 impl QueueDeclaration {
-    /// Returns the options that the node sets. For release 0.3.0, only a value other than the default shows that.
+    /// Returns the options that the node sets.
     pub(crate) fn own_options(&self) -> impl Iterator<Item = &'static QueueOption> {
-        let values = self.options.unwrap_or_default();
-        OPTIONS
-            .iter()
-            .filter(move |option| self.named.contains(option.name) || !option.is_default(&values))
+        OPTIONS.iter().filter(|option| self.named.contains(option.name))
     }
 
     pub(crate) fn check(&self, queue: &str) -> Result<(), Error> {
@@ -441,7 +434,7 @@ impl Request {
             *self = Self::Erase(origin.clone());
         }
         if let Some(job) = name.strip_prefix(CANCEL_JOB_PREFIX).and_then(|it| it.parse().ok()) {
-            *self = Self::Cancel { job, spares_running: false };
+            *self = Self::Cancel { job };
         }
 
         let Self::Enqueue(jobs) = self else { return };

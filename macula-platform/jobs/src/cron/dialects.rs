@@ -1,7 +1,7 @@
 //! Cron expressions of other systems.
 //!
-//! Expressions are stored, and nodes of release 0.3.0 evaluate them too. So other forms are translated into those that its
-//! parser takes. An expression that this parser takes stays as it is, because nodes compare expressions as texts.
+//! Expressions are stored in the syntax of the parser, and other forms are translated into that syntax. An expression
+//! that the parser takes stays as it is, because nodes compare expressions as texts.
 
 /// Advice for an expression that the parser refuses.
 pub(super) const SYNTAX: &str = "write an optional second, the minute (0-59), hour (0-23), day (1-31 or L), month (1-12) and \

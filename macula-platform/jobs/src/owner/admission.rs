@@ -354,7 +354,7 @@ fn remember_once(txn: &mut QueueTxn, new: &NewJob, key: &str, ttl_ms: u64) {
     let until_ms = until_s.saturating_mul(1_000);
     txn.put(rows::once(key), &JobOnceRow { job: new.job.id, until_ms });
 
-    // Release 0.3.0 cannot decode a longer row of `once`, and ignores the values of the index. So the digest goes there.
+    // A row of `once` is a tuple, which takes no further field. So the digest is in the index of expiries.
     let expiry_row = rows::expiry(until_ms, key);
     lower_to(&mut txn.record.next_expiry, &expiry_row);
     txn.rows.set(expiry_row, Some(new.digest.as_ref().map(encode).unwrap_or_default()));

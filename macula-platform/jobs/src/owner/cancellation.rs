@@ -18,7 +18,6 @@ const CANCELLED: &str = "the job was cancelled";
 
 pub(super) struct CancelOperation {
     pub(super) job: u64,
-    pub(super) spares_running: bool,
     pub(super) is_call: bool,
 }
 
@@ -44,7 +43,7 @@ impl CancelOperation {
 
         match state {
             JobState::Dead | JobState::Done | JobState::Cancelled => return Ok(false),
-            JobState::Running => self.mark(txn, rows::number_of(&row))?,
+            JobState::Running => self.mark(txn, rows::number_of(&row)),
             JobState::Ready | JobState::Delayed | JobState::Blocked => {
                 let Some(job) = txn.take(state, &row, |job| job.id == self.job)? else {
                     return Ok(false);
@@ -55,20 +54,12 @@ impl CancelOperation {
         Ok(true)
     }
 
-    fn mark(&self, txn: &mut QueueTxn, row: u64) -> Result<(), Error> {
-        if self.spares_running {
-            let id = rows::job_id(&txn.name, self.job);
-            return Err(Error::Conflict(format!(
-                "the job {id} goes on, because a host of queues runs release 0.3.0, which could start it again: upgrade all hosts"
-            )));
-        }
-
+    fn mark(&self, txn: &mut QueueTxn, row: u64) {
         if let Some(job) = txn.window.get(row, self.job) {
             job.is_cancelled = true;
         }
         txn.touch(row);
         notify_workers(txn);
-        Ok(())
     }
 }
 

@@ -197,7 +197,7 @@ impl PullOperation {
         // The owner keeps a revoked claim while the worker names it.
         let open = self.pull.held.iter().copied().filter(|claim| !self.closed.contains(claim));
         let mut revoked: BTreeSet<_> = open.filter(|claim| is_revoked(txn, *claim)).collect();
-        let closed = self.closed.union(&revoked).copied().collect();
+        let closed = Vec::from_iter(self.closed.iter().copied());
 
         // A job may be cancelled before its worker has got it. The next pull gives such a job back.
         let unsent = jobs
@@ -209,7 +209,7 @@ impl PullOperation {
             && txn.window.unclaimed().next().is_some()
             && txn.record.capacity(txn.now_ms) > 0;
         let pause = if leaves_jobs { self.rivals.pause() } else { None };
-        PullReply { closed, jobs, reserves: true, pause_ms: pause.map(ceil_ms), revoked }
+        PullReply { closed, jobs, pause_ms: pause.map(ceil_ms), revoked, ..PullReply::default() }
     }
 }
 

@@ -151,7 +151,6 @@ impl DeclarationTimes {
                 );
             }
             (option.copy)(&mut txn.record.options, values);
-            txn.record.has_options = true;
 
             // A worker takes no job before its declaration is stored, so a source must not need space in a full store.
             let sources = &mut txn.record.option_sources;

@@ -4,7 +4,7 @@
 //! tell such a job from one that has ended. So it leaves a *mark* for each job of an entity that a cancellation does not find,
 //! and cancels the job when it arrives.
 //!
-//! A mark is a key of `once` that no program can have, so owners of all releases let it expire.
+//! A mark is a key of `once` that no program can have, so an owner of release 0.4.0 lets it expire too.
 
 use std::time::Duration;
 

@@ -64,9 +64,7 @@ impl QueueOperation {
                 txn.signals.awaited = Some(job_signal(worker));
                 Self::Done(encode(&()))
             }
-            Request::Cancel { job, spares_running } => {
-                Self::Cancel(CancelOperation { job, spares_running, is_call })
-            }
+            Request::Cancel { job } => Self::Cancel(CancelOperation { job, is_call }),
             Request::Clear => Self::Clear(ClearOperation::begin(txn)),
             Request::Timer if !is_call => Self::Timer(TimerOperation::Begin),
             Request::List(state, after, jobs_max) => Self::List { state, after, jobs_max },
@@ -107,8 +105,8 @@ impl QueueOperation {
             Request::SearchInbox { .. } | Request::Idle(_) | Request::LastEnd => {
                 Self::Done(encode(&()))
             }
-            // Only the reminder may fire the timer, and no caller. A wait has no work: the host parks its call.
-            Request::Timer | Request::Wait => Self::Done(encode(&())),
+            // Only the reminder may fire the timer, and no caller.
+            Request::Timer | Request::Empty => Self::Done(encode(&())),
         })
     }
 

@@ -201,7 +201,7 @@ pub(super) fn remove(txn: &mut QueueTxn, has_nodes: bool) -> Result<(), Error> {
     check_removable(txn)?;
     if retention::has_rows(&txn.record) {
         return Err(Error::Conflict(format!(
-            "the queue {:?} still has results or an index: try again, on a node of this release",
+            "the queue {:?} still has results or an index: try again",
             txn.name
         )));
     }

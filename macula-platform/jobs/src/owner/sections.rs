@@ -3,8 +3,7 @@
 //! The first hexadecimal digit of a row's number is its section. The other digits are its *serial*, which counts the rows of all
 //! sections. So one read finds the next jobs of a priority behind any backlog, and no index is needed.
 //!
-//! To an owner of release 0.3.0, the sections are one sequence with gaps. That owner runs all jobs in `first_row..end_row`, and
-//! appends at `end_row`. So the last section has to be one of normal jobs.
+//! All rows are in `first_row..end_row`, and a normal job is appended at `end_row`. So the last section is one of normal jobs.
 
 use std::ops::{Index, IndexMut, Range};
 

@@ -103,8 +103,7 @@ impl StandbyWorkers {
             }
         }
 
-        let waking = if pull.takes_reserved { self.waking(now) } else { None };
-        let mut rivals = PullRivals { waking, ..PullRivals::default() };
+        let mut rivals = PullRivals { waking: self.waking(now), ..PullRivals::default() };
         for (id, worker) in self.workers.iter().filter(|(id, _)| **id != pull.worker) {
             let claims = claim_count(&txn.record, *id);
             if claims < worker.slots {
@@ -263,13 +262,13 @@ pub(super) const fn job_signal(worker: u64) -> u64 {
     !worker
 }
 
-/// Returns true if a pull asks for reservations, and the record knows of no later one.
+/// Returns true if a pull has free slots, and the record knows of no later one.
 fn can_stand_by(txn: &QueueTxn, pull: &JobPull) -> bool {
     let is_latest = txn.record.workers.get(&pull.worker).is_none_or(|stored| {
         stored.serial <= pull.serial && stored.claims.iter().all(|it| it.serial <= pull.serial)
     });
     let is_valid = pull.serial < u64::MAX && check_lease(&txn.name, pull.lease_s).is_ok();
-    pull.takes_reserved && pull.slots > 0 && is_latest && is_valid
+    pull.slots > 0 && is_latest && is_valid
 }
 
 /// Ends the claims for one pull. Returns true if there were any.

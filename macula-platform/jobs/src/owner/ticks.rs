@@ -1,6 +1,6 @@
 //! Ticks of one schedule: which one is due, also after a change of its times, and whether that one adds a job.
 //!
-//! The job of a tick has a key of `unique`, which owners of all releases free when the job starts or is deleted.
+//! The job of a tick has a key of `unique`, which the owner frees when the job starts or is deleted.
 
 use macula_platform_entity::Error;
 

@@ -151,6 +151,8 @@ async fn each_end_of_a_cancelled_attempt_gives_one_report() {
         ids.push(place(&cluster, Submission::of(task(token, &[]))).await);
     }
     cluster.until(|it| it.ready == 6).await;
+    // Just after a quiet time, a pull gets only one job.
+    sleep(SECOND).await;
     let jobs = pull(&cluster, JobPull { serial: 1, slots: 6, ..JobPull::default() }).await.jobs;
     let claims = Vec::from_iter(jobs.into_iter().map(|(claim, _)| claim));
     for id in ids.iter().chain(&ids) {
@@ -168,7 +170,7 @@ async fn each_end_of_a_cancelled_attempt_gives_one_report() {
     let results = claims.iter().copied().zip(ends).collect();
     let last = JobPull { serial: 2, held: vec![claims[5]], results, ..JobPull::default() };
     let reply = pull(&cluster, last).await;
-    assert!(reply.closed.contains(&claims[5]), "a worker of release 0.3.0 would go on");
+    assert!(reply.revoked.contains(&claims[5]) && !reply.closed.contains(&claims[5]));
     assert_eq!(cluster.queue.status().await.unwrap().running, 1);
 
     let mut reports = cluster.ends_with(0, 0).await.orders.reports;
@@ -301,20 +303,4 @@ async fn deletion_finds_jobs_that_their_entity_has_numbered() {
     assert_eq!(outcome(&cluster, &foreign).await, JobOutcome::Cancelled);
     assert_eq!(outcome(&cluster, &old).await, JobOutcome::NotFound);
     cluster.ends_with(1, 0).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn earlier_host_allows_only_what_it_cannot_undo() {
-    let (mut cluster, _) = JobCluster::of(queue()).await;
-    cluster.host_orders().await;
-    cluster.nodes.add_earlier_offer().await;
-    let ids =
-        cluster.fill(2, |jobs, token| jobs.enqueue(&task(token, &[Step::Hang])).key("k")).await;
-    cluster.until(|it| it.running == 1).await;
-
-    assert_eq!(cluster.queue.cancel(&ids[1]).await, Ok(true));
-    assert!(matches!(cluster.queue.cancel(&ids[0]).await, Err(Error::Conflict(_))));
-    for refused in [cancellation(&ids[0]), Submission { takes_id: true, ..Submission::default() }] {
-        assert!(matches!(refused.place(&cluster.jobs, "a").await, Err(Error::Conflict(_))));
-    }
 }

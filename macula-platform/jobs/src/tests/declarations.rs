@@ -46,10 +46,8 @@ async fn option_outlasts_its_node_and_other_options_until_it_is_unset() {
     declare(&cluster, start_of(queue().rate_max(2, SECOND).running_max(1))).await;
     sleep(80 * SECOND).await;
 
-    // Release 0.3.0 names neither its options nor its node.
-    let options = start_of(queue().attempts_max(3)).options;
-    let released = QueueDeclaration { is_start: true, options, ..QueueDeclaration::default() };
-    let status = declare(&cluster, released).await;
+    let unnamed = QueueDeclaration { node: None, ..start_of(queue().attempts_max(3)) };
+    let status = declare(&cluster, unnamed).await;
     let set = status.options.iter().filter(|it| it.is_set);
     assert_eq!(
         Vec::from_iter(set.map(|it| (it.value.as_str(), it.node.as_deref()))),

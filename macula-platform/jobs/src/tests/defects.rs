@@ -3,7 +3,7 @@
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
-    EntityBehavior, EntityInstance, EntityTurn, Error, IDLE_QUEUE_REQUEST, KindPolicy, TurnOutcome,
+    EntityBehavior, EntityInstance, EntityTurn, Error, KindPolicy, TurnOutcome,
 };
 
 use super::program::{Probe, wall_ms};
@@ -121,9 +121,6 @@ struct WatchedOwner {
 impl EntityInstance for WatchedOwner {
     fn handle(&mut self, mut job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
-            if job.message.name == IDLE_QUEUE_REQUEST && self.probe.lock().refuses_rests {
-                return Err(Error::Invalid("repairs and queues cannot be followed".to_owned()));
-            }
             self.probe.lock().questions +=
                 usize::from(job.message.body.starts_with(b"\x81\xa5ended"));
             let defect = self.probe.lock().defect;

@@ -483,8 +483,8 @@ async fn deletion_waits_for_a_queue_without_a_host_only_until_that_is_removed() 
 }
 
 #[test]
-fn body_of_an_erasure_is_a_request_of_earlier_releases() {
-    assert_eq!(Request::Wait.message().body, encode(&"wait"));
+fn body_of_an_erasure_is_the_empty_request() {
+    assert_eq!(Request::Empty.message().body, encode(&"wait"));
 }
 
 /// Enqueues and deletes while stores and calls fail, and the owners of both sides crash.

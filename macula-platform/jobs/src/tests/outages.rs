@@ -100,7 +100,7 @@ async fn outage_of_the_voters_uses_up_no_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cancellation_that_an_earlier_release_reports_is_no_loss() {
+async fn lapse_that_a_worker_reports_is_no_attempt() {
     let (mut cluster, node) = JobCluster::of(queue()).await;
     cluster.stop_worker(node).await;
     cluster.jobs.enqueue(&task(0, &[])).await.unwrap();

@@ -91,8 +91,6 @@ pub(super) struct Observations {
     /// Highest sizes to which programs, and all producers, have filled a queue.
     pub(super) bytes: (u64, u64),
     pub(super) defect: Option<QueueDefect>,
-    /// True if owners refuse to be followed, as those of release 0.3.0 do.
-    pub(super) refuses_rests: bool,
     /// Number of the requests for awaited jobs.
     pub(super) questions: usize,
     /// True once an owner has met a full store, or has had more results than it keeps.

@@ -170,7 +170,7 @@ async fn keyed_burst_with_a_long_job_runs_once_in_narrow_commits() {
     assert!(commits > 20, "{commits}");
 }
 
-/// Voters of release 0.3.0 cannot apply a commit that replaces more.
+/// Voters without `kv-large-commits` cannot apply a commit that replaces more.
 #[tokio::test(start_paused = true)]
 async fn long_jobs_that_end_together_replace_less_than_4_mib_in_a_commit() {
     let (mut cluster, _) = JobCluster::of(queue().concurrency_max(40)).await;

@@ -44,7 +44,7 @@ async fn until_hosted(cluster: &JobCluster) {
     Box::pin(status).await.unwrap();
 }
 
-/// Stops the owner, and leaves the record as release 0.3.0 writes it.
+/// Stops the owner, and leaves a record without the fields of the index and the results.
 async fn drop_new_fields(cluster: &mut JobCluster, node: u8) {
     cluster.stop(node).await;
     let mut record = cluster.snapshot().await.record;

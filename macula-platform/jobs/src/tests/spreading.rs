@@ -94,14 +94,7 @@ async fn late_copy_of_a_pull_keeps_the_jobs_of_later_pulls() {
     cluster.stop_worker(node).await;
     let to = address(None, Task::QUEUE).unwrap();
     let pull = async |serial, held| {
-        let pull = JobPull {
-            serial,
-            lease_s: 5,
-            held,
-            slots: 4,
-            takes_reserved: true,
-            ..JobPull::default()
-        };
+        let pull = JobPull { serial, lease_s: 5, held, slots: 4, ..JobPull::default() };
         let reply =
             Request::Pull(pull).send::<PullReply>(&cluster.nodes.caller, &to, TIMEOUT).await;
         Vec::from_iter(reply.unwrap().jobs.into_iter().map(|(claim, _)| claim))

@@ -205,7 +205,7 @@ impl EntityRecord {
 
         let progress = self.deletion.as_ref().and_then(|deletion| deletion.queues.get(queue.id()));
         let is_before_receipt = matches!(progress, Some(QueueErasure::Sent(_)));
-        // Release 0.3.0 has noted no queues, so the deletion may have missed this one. But the new entity has not used it.
+        // A stored record may lack the names of its queues, so the deletion may have missed this one. But the new entity has not used it.
         let is_unused = self.deleted_ms.is_some()
             && !self.queues.contains(queue.id())
             && names_len(self.used_queues()) < QUEUES_SPARE_LEN;

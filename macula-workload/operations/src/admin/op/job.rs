@@ -85,7 +85,7 @@ pub struct JobFields {
     /// `high`, `normal` or `low`.
     #[serde(default)]
     pub priority: String,
-    /// Time for which the job was enqueued, in milliseconds since the Unix epoch; null on release 0.3.0.
+    /// Time for which the job was enqueued, in milliseconds since the Unix epoch.
     pub scheduled_ms: Option<u64>,
     /// Time from which the job may run, or at which it has ended, in milliseconds since the Unix epoch.
     pub due_ms: u64,
@@ -102,7 +102,7 @@ pub struct JobFields {
     pub report_to: Option<String>,
     /// Entity that has enqueued the job, as `KIND/ID`.
     pub entity: Option<String>,
-    /// Node on which the job runs; null if it does not run, or on release 0.3.0.
+    /// Node on which the job runs; null if it does not run.
     pub node: Option<String>,
     /// Name of that node, if it has one.
     pub node_name: Option<String>,

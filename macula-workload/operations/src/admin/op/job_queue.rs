@@ -36,7 +36,7 @@ pub struct QueueFields {
     pub ready: u64,
     pub running: u64,
     pub delayed: u64,
-    /// Delayed jobs that have never failed; null under an owner of release 0.3.0, and until the next has counted.
+    /// Delayed jobs that have never failed; null while the owner still counts them.
     pub scheduled: Option<u64>,
     /// Delayed jobs that wait for a retry; null at the same times.
     pub retrying: Option<u64>,
@@ -51,7 +51,7 @@ pub struct QueueFields {
     /// Longest time for which a due job has waited for its key's turn, in seconds.
     pub blocked_s: Option<u64>,
     pub schedules: Vec<ScheduleFields>,
-    /// Options for the whole queue. Release 0.3.0 reports none.
+    /// Options for the whole queue.
     #[serde(default)]
     pub options: Vec<QueueOptionFields>,
     #[schemars(with = "Vec<NodeFinding>")]

@@ -78,7 +78,7 @@ async function readQueue(name) {
   return listed;
 }
 
-// An owner of release 0.3.0 counts scheduled and retrying jobs together.
+// The counts of scheduled and retrying jobs are null while the owner still counts them.
 const countOf = (queue, state) => (queue[state] === null ? `up to ${number(queue.delayed)}` : number(queue[state]));
 
 function queueTable(rows, empty) {

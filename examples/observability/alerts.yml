@@ -159,7 +159,7 @@ groups:
           summary: "{{ $value }} shards of the entities {{ $labels.kind }} have no owner"
           action: "`macula entity list` shows the hosts, and `macula raft status` whether the voters have a majority."
       - alert: MaculaEntitiesFail
-        expr: macula_node_finding{kind=~"entity_failing|entity_store_failing|entity_host_waiting|entity_store_unreached|entity_store_unsafe|entities_undecodable|labels_partial|projection_failing|projection_diverged"} == 1
+        expr: macula_node_finding{kind=~"entity_failing|entity_store_failing|entity_host_waiting|entity_store_unreached|entity_store_unsafe|entities_undecodable|entity_upgrade_blocked|entity_host_outdated|labels_partial|projection_failing|projection_diverged"} == 1
         for: 5m
         labels: { severity: warning }
         annotations:

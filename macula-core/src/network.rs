@@ -155,6 +155,11 @@ pub trait RequestClient: Debug + Send + Sync {
         None
     }
 
+    /// Returns the release of Macula that a member of the mesh announces, such as `0.4.0`. `None` for any other node.
+    fn release_of(&self, _node: NodeId) -> Option<Arc<str>> {
+        None
+    }
+
     /// Returns the right of a node to be a voter, or `None` if its roles are unknown: a node proves them when it connects.
     fn voting_right_of(&self, _node: NodeId) -> Option<VotingRight> {
         Some(VotingRight::Proven)

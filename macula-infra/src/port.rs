@@ -94,6 +94,10 @@ impl RequestClient for RemotePortClient {
         self.calling.membership.features_of(node)
     }
 
+    fn release_of(&self, node: NodeId) -> Option<Arc<str>> {
+        self.calling.membership.version_of(node)
+    }
+
     fn voting_right_of(&self, node: NodeId) -> Option<VotingRight> {
         self.calling.served.access().voting_right(node)
     }

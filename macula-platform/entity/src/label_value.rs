@@ -2,7 +2,7 @@
 //!
 //! A value with several parts is `NAME/p`, and then each part in that form with a space after it. The space is the least character
 //! of a label, so a text sorts before its extensions. Within such a part, a space is `!0` and `!` is `!1`. No control character
-//! separates the parts, because hosts of release 0.3.0 could not delete such a row.
+//! separates the parts, and that cannot change, because rows of this form are stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 

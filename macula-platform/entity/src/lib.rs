@@ -10,8 +10,7 @@
 //! | `limits`, `error`, `address`, `config`, `metrics`, `label_value`, `state_version`, `wire` | values that all parts share |
 //! | `store` | ordered rows with fenced commits, and the choice of a store |
 //! | `rows` | keys and values that entities have there |
-//! | `placement` | the table of the owners of shards, and a node's copy of it |
-//! | `compat` | rules beside hosts of release 0.2.0 |
+//! | `placement` | the table of the owners of shards, a node's copy of it, and the capabilities of peers |
 //! | `projection`, `turn` | interfaces to the projections and the handlers of a kind |
 //! | `collection` | logs and maps in a state, whose entries are rows |
 //! | `proto` | decisions of a host, without IO: which shards it owns, and what their entities do |
@@ -24,6 +23,7 @@
 //! | `projections` | tasks that give projections the changes of their kinds |
 //! | `worker_holds` | keys by which workers of jobs outlast an outage |
 //! | `actor` | IO of a host, and the actors of its entities |
+//! | `compat` | names of earlier releases |
 //!
 //! Begin with the invariants in `proto/host.rs`.
 
@@ -77,6 +77,8 @@ pub use client::{CallOrigin, EntityClient, EntityRequest, SessionCall};
 pub use collection::{
     EntityLog, EntityLogRange, EntityMap, EntityMapKey, EntityMapRange, store_collections,
 };
+#[doc(hidden)]
+pub use compat::{EntityJob, JobActions, JobOutcome};
 pub use config::{Config, KindOptions, KindPolicy};
 pub use error::{EntityStoreError, Error};
 pub use label_value::{LabelValue, StateLabels};
@@ -103,9 +105,6 @@ pub use store::{EntityStore, RowPage, SharedEntityStore, StoreCommit, StoreFindi
 pub use turn::{
     CommitBarrier, EntityBehavior, EntityInstance, EntityTurn, TurnActions, TurnOutcome,
 };
-// Names of release 0.3.0.
-#[doc(hidden)]
-pub use turn::{EntityTurn as EntityJob, TurnActions as JobActions, TurnOutcome as JobOutcome};
 #[doc(hidden)]
 pub use wire::REPLY_LIMITS;
 pub use wire::repair::EntityRepair;

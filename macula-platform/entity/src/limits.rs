@@ -88,7 +88,7 @@ pub const WIDE_TURN_ROWS_MAX: usize = WIDE_COMMIT_ROWS_MAX / 2;
 pub const WIDE_MESSAGES_MAX: usize = 256;
 
 /// Length of the deleted values from which a queue's turn takes no further step, and its commit no further turn, in bytes.
-/// A commit that replaces over 4 MiB would keep the voters from going back to release 0.3.0.
+/// A commit that replaces over 4 MiB needs the feature `kv-large-commits` of all voters.
 #[doc(hidden)]
 pub const FREED_LEN: usize = 1 << 20;
 

@@ -2,6 +2,7 @@
 //!
 //! Callers and operators only read the table. Hosts change it, by the rules in `proto::placement`.
 
+pub(crate) mod capabilities;
 pub(crate) mod complete_labels;
 pub(crate) mod directory;
 pub(crate) mod kind_queues;

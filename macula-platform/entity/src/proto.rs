@@ -15,7 +15,6 @@ use std::time::{Duration, Instant};
 
 use macula_core::machine::Machine;
 
-use crate::compat::MixedKinds;
 use crate::placement::table::PlacementTable;
 use crate::store::selection::EMBEDDED;
 use host::{KindProcesses, ShardHost};
@@ -55,7 +54,7 @@ impl EntityNode {
 
     /// Tells the host the facts that it needs from a new table.
     fn describe_cluster(&mut self, now: Instant, table: &PlacementTable) {
-        self.host.handle(now, host::Input::MixedKinds(MixedKinds::in_table(table)));
+        self.host.handle(now, host::Input::OutdatedHost(table.outdated_host()));
         self.host.handle(now, host::Input::Queues(table.queues.clone()));
         self.host.handle(now, host::Input::Processes(KindProcesses::in_table(table)));
 

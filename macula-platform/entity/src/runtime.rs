@@ -177,6 +177,10 @@ pub trait EntityRuntimeInternals {
     #[must_use]
     fn obstacles(&self) -> Vec<HostObstacle>;
 
+    /// Returns a text that names a host of a release before the previous one, if this node knows any.
+    #[must_use]
+    fn outdated_host(&self) -> Option<String>;
+
     /// Returns the reasons why the checks of labels on this node keep failing.
     #[must_use]
     fn label_problems(&self) -> Vec<String>;
@@ -287,13 +291,22 @@ impl EntityRuntimeInternals for EntityRuntime {
 
     fn obstacles(&self) -> Vec<HostObstacle> {
         let unread = self.0.directory.failure();
+        let outdated = self.outdated_host();
         let kinds = self.0.kinds.read();
         let condition = self.0.condition.lock();
         let hosted = kinds.iter().filter(|(_, hosted)| hosted.has_supervisor());
-        let mut obstacles: Vec<_> =
-            hosted.filter_map(|(kind, _)| condition.obstacle(kind, unread.as_deref())).collect();
+        let waiting = hosted.filter(|(kind, _)| !condition.joined.contains(*kind));
+        let obstacles = waiting.map(|(kind, _)| match &outdated {
+            Some(host) => HostObstacle::Outdated(host.clone()),
+            None => condition.obstacle(kind, unread.as_deref()),
+        });
+        let mut obstacles: Vec<_> = obstacles.collect();
         obstacles.dedup();
         obstacles
+    }
+
+    fn outdated_host(&self) -> Option<String> {
+        Some(self.0.directory.view().ok()?.outdated_host()?.to_string())
     }
 
     fn label_problems(&self) -> Vec<String> {

@@ -14,9 +14,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 use crate::address::{EntityAddress, EntityAddressInternals as _};
-use crate::compat::OwnerFeature;
 use crate::error::Error;
 use crate::limits::ID_LEN_MAX;
+use crate::placement::capabilities::caller_refusal;
 use crate::proto::Input;
 use crate::proto::host::{self, CallResponder};
 use crate::rows;
@@ -43,19 +43,13 @@ pub(crate) async fn request(
     request: Request,
     timeout: Duration,
 ) -> Response {
-    let feature = OwnerFeature::needed_by(&request);
-    let explain = move |response: Response| match feature {
-        Some(feature) if feature.is_missing_in(&response) => Response::Refused(feature.error(node)),
-        _ => response,
-    };
-
     if node == runtime.0.parts.node {
         let caller = Caller::unrestricted(node);
         let arrived = TokioClock.now();
-        return explain(match program_for(runtime, &request) {
+        return match program_for(runtime, &request) {
             Some(program) => execute_on(program, runtime.clone(), caller, request, arrived).await,
             None => execute(runtime, &caller, request, arrived).await,
-        });
+        };
     }
 
     let request = match wire::encode(&request) {
@@ -66,7 +60,7 @@ pub(crate) async fn request(
         reason: format!("its owner {}: {reason}", node.short()),
         may_have_run,
     };
-    let response = match runtime.0.parts.port.call(node, request, timeout).await {
+    match runtime.0.parts.port.call(node, request, timeout).await {
         Ok(response) => {
             wire::from_body(&response, &REPLY_LIMITS).unwrap_or_else(|error| retry(&error, true))
         }
@@ -76,8 +70,7 @@ pub(crate) async fn request(
             retry(&error, false)
         }
         Err(error) => retry(&error, true),
-    };
-    explain(response)
+    }
 }
 
 /// Returns the runtime of the program, if a request has to change to it. [`prepare`] must not delay the threads of Raft.
@@ -269,7 +262,7 @@ async fn execute(
             let hosted = runtime.0.kinds.read().get(&*kind).cloned();
             let Some(hosted) = hosted else { return Response::NotOwner };
             let checked = hosted.labels.lock().checked;
-            let versions = Some(hosted.behavior.label_versions());
+            let versions = hosted.behavior.label_versions();
             let reply =
                 encode(&LabelStatus { names: hosted.behavior.label_names(), versions, checked });
             (host::Input::Confirm { kind: kind.into(), shards, reply, responder }, true)
@@ -300,6 +293,14 @@ async fn execute(
 /// Returns the response of a full queue. A refusal would hit all tenants alike, and the host refuses only those beyond their share.
 fn overloaded() -> Response {
     Response::Retry { reason: "its host is overloaded".to_owned(), may_have_run: false }
+}
+
+/// Returns the response to a node of an outdated release.
+///
+/// The caller may try again, because the mesh can still have the old release of a node that has just been upgraded.
+fn refuse_outdated(runtime: &EntityRuntime, node: NodeId) -> Option<Response> {
+    let reason = caller_refusal(node, &runtime.0.parts.port.release_of(node)?)?;
+    Some(Response::Retry { reason, may_have_run: false })
 }
 
 /// Checks the limits of a call, and the right to its entity.
@@ -416,11 +417,12 @@ impl RequestHandler for EntityService {
         let arrived = TokioClock.now();
         Box::pin(async move {
             let request = admit(&caller, &request)?;
-            let response = match program_for(&runtime, &request) {
-                Some(program) => {
-                    execute_on(program, runtime.clone(), caller, request, arrived).await
-                }
-                None => execute(&runtime, &caller, request, arrived).await,
+            let response = if let Some(refusal) = refuse_outdated(&runtime, caller.node()) {
+                refusal
+            } else if let Some(program) = program_for(&runtime, &request) {
+                execute_on(program, runtime.clone(), caller, request, arrived).await
+            } else {
+                execute(&runtime, &caller, request, arrived).await
             };
             wire::encode(&response).map_err(|error| RequestRefusal::Failed(error.to_string()))
         })

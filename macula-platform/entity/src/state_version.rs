@@ -30,7 +30,7 @@ impl<'a> VersionedState<'a> {
         parse_tagged(state).unwrap_or(Self { version: 1, value: state })
     }
 
-    /// Returns true if a state has a tag, which releases up to 0.3.0 would take for an unknown field.
+    /// Returns true if a state has a tag.
     #[must_use]
     pub fn is_tagged(state: &[u8]) -> bool {
         parse_tagged(state).is_some()

@@ -85,8 +85,11 @@ pub trait SharedEntityStore: Send + Sync {
     /// Returns true if the store has a row or a fence beside [`OWNER_KEY`](crate::OWNER_KEY).
     fn is_used(&self) -> StoreFuture<'_, bool>;
 
-    /// Returns true if the store sees a running host of release 0.2.0, which takes new epochs without checking the owner.
-    fn has_earlier_hosts(&self) -> StoreFuture<'_, bool>;
+    #[doc(hidden)]
+    #[deprecated(note = "Macula no longer calls this method")]
+    fn has_earlier_hosts(&self) -> StoreFuture<'_, bool> {
+        Box::pin(async { Ok(false) })
+    }
 
     /// Gives all fences a new epoch and the store a new id, atomically. Returns the id.
     fn renew(&self) -> StoreFuture<'_, String>;

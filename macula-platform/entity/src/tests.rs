@@ -16,6 +16,7 @@ mod idle;
 mod limits;
 mod log;
 mod moves;
+mod outdated;
 mod overload;
 mod ownership;
 mod prefixes;

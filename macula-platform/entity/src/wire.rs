@@ -267,9 +267,9 @@ impl CallAttempt {
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
     Call(CallAttempt),
-    /// Call on behalf of a user. An owner that would drop the user refuses this request.
+    /// Call on behalf of a user.
     UserCall(Arc<str>, CallAttempt),
-    /// Batch of the calls of one client, for a host whose offer allows it.
+    /// Batch of the calls of one client.
     Calls(u64, Vec<BatchedCall>),
     /// Asks for further outcomes of a batch, by the number in its last response.
     Collect(u64),
@@ -335,9 +335,8 @@ pub(crate) struct StoreMarker {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct LabelStatus {
     pub(crate) names: BTreeSet<String>,
-    /// Version of each label; `None` from a host up to release 0.3.0.
-    #[serde(default)]
-    pub(crate) versions: Option<BTreeMap<String, String>>,
+    /// Version of each label.
+    pub(crate) versions: BTreeMap<String, String>,
     /// Revision of the last claim before the host's last complete check.
     pub(crate) checked: u64,
 }

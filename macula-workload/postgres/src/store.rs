@@ -44,15 +44,6 @@ const IS_USED: &str = "
     SELECT EXISTS (SELECT 1 FROM macula_entity_fences WHERE name <> $1 LIMIT 1)
         OR EXISTS (SELECT 1 FROM macula_entity_rows WHERE key <> $1 LIMIT 1)";
 
-/// Finds the statements of release 0.2.0 by their ends, which no statement here has. A host sends some every 2 s.
-const HAS_EARLIER_HOSTS: &str = "
-    SELECT EXISTS (
-        SELECT FROM pg_stat_activity
-        WHERE datname = current_database() AND (state = 'active' OR state_change > now() - interval '5s')
-            AND query LIKE '%macula_entity_%' AND query LIKE ANY (ARRAY[
-                '%''off'' FROM macula_entity_store WHERE format = 1', '%SELECT epoch FROM next', '%WHERE key = $1',
-                '%$4 ORDER BY key', '%SELECT holds FROM checked']))";
-
 const RENEW: &str = "
     WITH next AS (SELECT nextval('macula_entity_epochs') AS epoch),
     written AS (
@@ -315,10 +306,6 @@ impl SharedEntityStore for PostgresStore {
             let rows = self.read(IS_USED, values).await?;
             Ok(column(rows.first(), 0)?)
         })
-    }
-
-    fn has_earlier_hosts(&self) -> StoreFuture<'_, bool> {
-        Box::pin(async move { Ok(column(self.read(HAS_EARLIER_HOSTS, &[]).await?.first(), 0)?) })
     }
 
     fn renew(&self) -> StoreFuture<'_, String> {

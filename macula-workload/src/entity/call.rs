@@ -87,9 +87,8 @@ impl<E: Entity> EntityRef<E> {
     /// The read waits for its turn as a call does, and writes nothing. The state has all changes that were acknowledged before
     /// the read began, and only committed ones. The caller converts a state of an earlier [version](super::StateVersions).
     ///
-    /// Awaiting it gives the state, or an [`Error`]: [`Forbidden`](Error::Forbidden) for a
-    /// [private state](super::Entities::private_state), and [`Unsupported`](Error::Unsupported) while the owner runs a release
-    /// of Macula without this method.
+    /// Awaiting it gives the state, or an [`Error`], which is [`Forbidden`](Error::Forbidden) for a
+    /// [private state](super::Entities::private_state).
     ///
     /// # Cancel safety
     ///
@@ -151,8 +150,6 @@ impl<T> EntityCall<T> {
     }
 
     /// Makes the call on behalf of a user, whom the handler gets from [`user`](super::EntityContext::user).
-    ///
-    /// An owner with a release of Macula without users refuses the call with [`Error::Unsupported`].
     pub fn user(mut self, user: &User) -> Self {
         let session = self.origin.and_then(|origin| origin.session);
         self.origin = Some(Box::new(CallOrigin { user: user.encoded(), session }));
@@ -205,7 +202,7 @@ impl<E: Entity> IntoFuture for StateRead<E> {
             let request = self.0.request?;
             let address = request.to.clone();
             let state = send(&self.0.runtime, None, request).await;
-            let state = state.map_err(|error| read_error(&address, error))?;
+            let state = state.map_err(read_error)?;
 
             let undecodable = |reason: String| {
                 let name = std::any::type_name::<E>();
@@ -218,12 +215,8 @@ impl<E: Entity> IntoFuture for StateRead<E> {
     }
 }
 
-fn read_error(address: &EntityAddress, error: Error) -> Error {
+fn read_error(error: Error) -> Error {
     match error {
-        Error::Unsupported(_) => Error::Unsupported(format!(
-            "the owner of {address} runs a release of Macula without `state()`: \
-             upgrade all hosts of the kind, and use a request until then"
-        )),
         // A read has no effect that could be unknown.
         Error::Unknown(reason) => Error::Unavailable(reason),
         error => error,

@@ -240,7 +240,7 @@ impl<E: Entity> EntityContext<E> {
     /// The state, collections, reminders, labels, stored replies and waiting messages go, and so do the jobs of earlier
     /// requests. Calls that wait behind this request fail. The messages and jobs of this request still go out, without reports.
     ///
-    /// The request fails with [`Error::Conflict`] while the kind or its queues have a host of release 0.3.0.
+    /// The request fails with [`Error::Conflict`] while the cluster has a host of a release before 0.4.0.
     #[doc(alias("erase", "destroy"))]
     pub fn delete(&self) {
         self.actions.lock().delete();
@@ -279,7 +279,7 @@ impl<E: Entity> EntityContext<E> {
     ///
     /// # Errors
     ///
-    /// [`Error::Invalid`] for a malformed id, [`Error::Forbidden`], or [`Error::Conflict`] while a host of queues runs release 0.3.0.
+    /// [`Error::Invalid`] for a malformed id, or [`Error::Forbidden`].
     pub fn cancel_job(&self, id: &str) -> Result<(), Error> {
         cancel_from_entity(&self.runtime, &mut self.actions.lock(), id)
     }

@@ -188,11 +188,12 @@ impl<E: Entity> DecodedState<E> {
                 .map_err(|error| unencodable(address, &error))?,
         };
 
-        // A caller up to release 0.3.0 would skip the tag as an unknown field, and might return the default state.
+        // The owner refuses an outdated caller only once the mesh has its release. Such a caller would skip the tag as an
+        // unknown field, and might return the default state.
         if VersionedState::is_tagged(&state) && wire::decode::<u32>(body).is_err() {
             return Err(Error::Conflict(format!(
                 "the state of {address} has a version, which the caller's release of Macula cannot read: \
-                 upgrade the caller, or call a request"
+                 upgrade the caller to 0.4.0 or later"
             )));
         }
         Ok(state)

@@ -79,7 +79,6 @@ fn may_batch(runtime: &EntityRuntime, owner: NodeId, attempt: &CallAttempt) -> b
         && !attempt.is_idempotent()
         && attempt.chain.is_empty()
         && attempt.len() <= BATCHED_LEN_MAX
-        && runtime.0.directory.takes_batches(attempt.to.kind(), owner)
         && runtime.0.parts.port.time_left().is_none()
 }
 

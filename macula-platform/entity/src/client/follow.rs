@@ -57,7 +57,7 @@ struct ViewReader {
     wanted: watch::Receiver<u64>,
     /// Number of the current read.
     number: u64,
-    /// `None` without an owner that keeps missed notices.
+    /// `None` without an owner.
     contact: Option<Arc<OwnerContact>>,
 }
 
@@ -111,8 +111,6 @@ impl ViewReader {
     }
 
     fn set_contact(&mut self, owner: Option<NodeId>) {
-        let directory = &self.runtime.0.directory;
-        let owner = owner.filter(|owner| directory.keeps_notices(self.attempt.to.kind(), *owner));
         if owner != self.contact.as_ref().map(|contact| contact.owner) {
             self.contact = owner.map(|owner| contact_with(&self.runtime, owner));
         }

@@ -172,6 +172,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
             ranges: None,
             invalid_commit: None,
             outages: Vec::new(),
+            releases: BTreeMap::new(),
         };
         let rates = Arc::new(Mutex::new(rates));
         let memory = Arc::default();

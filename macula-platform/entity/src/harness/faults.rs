@@ -45,6 +45,8 @@ pub struct FaultRates {
     /// Commit that breaks a limit. A supervisor would hide a panic, so the end of the cluster reports it.
     pub(super) invalid_commit: Option<String>,
     pub(super) outages: Vec<InjectedOutage>,
+    /// Releases that nodes announce in the mesh.
+    pub releases: BTreeMap<NodeId, Arc<str>>,
 }
 
 /// Time in which all operations of the stores fail.
@@ -330,6 +332,10 @@ impl RequestClient for FaultyPort {
 
     fn round_trip(&self, to: NodeId) -> Option<Duration> {
         self.0.round_trip(to).or_else(|| Some(2 * LATENCY))
+    }
+
+    fn release_of(&self, node: NodeId) -> Option<Arc<str>> {
+        self.1.lock().releases.get(&node).cloned()
     }
 
     fn call<'a>(

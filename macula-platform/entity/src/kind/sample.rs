@@ -26,7 +26,7 @@ const REPEAT_DELAY: Duration = Duration::from_secs(5);
 /// Number of damaged records and of states that are set aside, beyond which the version of the program is the likely cause.
 const DAMAGED_MAX: usize = 8;
 
-/// Beginning of the keys that the decoder refuses for all programs. Releases up to 0.3.0 have stored them for any user.
+/// Beginning of the keys that the decoder refuses for all programs. Earlier releases have stored them for any user.
 const RESERVED_KEY: &[u8] = b"$serde_json::private";
 
 #[derive(Debug, Clone)]

@@ -35,7 +35,7 @@ use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::EntityRuntime;
 use crate::store::EntityStore;
 use crate::wire::{EntityMessage, LabelStatus, RELABEL_REQUEST, Request, Response};
-use crate::{compat, rows, service};
+use crate::{rows, service};
 
 /// Shortest time without a move before a check. Each failure doubles the time.
 const DELAY_MIN: Duration = Duration::from_millis(250);
@@ -97,7 +97,7 @@ pub(super) async fn is_label_checked(
     let Some(status) = label_status(runtime, node, kind, Vec::new()).await else {
         return Ok(false);
     };
-    let LabelStatus { names, versions, checked } = status;
+    let LabelStatus { names, mut versions, checked } = status;
     if !names.contains(label) {
         return Err(Error::Invalid(format!("{kind:?} has no label {label:?}, only {names:?}")));
     }
@@ -105,12 +105,12 @@ pub(super) async fn is_label_checked(
     // A host that has just started owns no shard yet, but its program expects the rows of its own function.
     let hosted = runtime.0.kinds.read().get(kind).cloned();
     let own = hosted.and_then(|hosted| hosted.behavior.label_versions().remove(label));
-    let owners = versions.and_then(|mut versions| versions.remove(label));
+    let owners = versions.remove(label);
     let is_other_function = own.zip(owners).is_some_and(|(own, owners)| own != owners);
     Ok(checked == last && !is_other_function)
 }
 
-/// Returns true if a node has these shards, and has fenced their earlier owners. Hosts of all releases with labels respond.
+/// Returns true if a node has these shards, and has fenced their earlier owners.
 pub(crate) async fn owns_shards(
     runtime: &EntityRuntime,
     node: NodeId,
@@ -146,18 +146,18 @@ impl LabelChecker {
     async fn run(self) -> Result<(), Error> {
         tokio::select! {
             biased;
-            () = Box::pin(self.withdraw_beside_earlier_release()) => Ok(()),
+            () = Box::pin(self.withdraw_beside_outdated_host()) => Ok(()),
             result = Box::pin(self.check_after_moves()) => result,
         }
     }
 
-    /// Withdraws all labels whenever the kind has a host that would not withdraw its own changes.
-    async fn withdraw_beside_earlier_release(&self) {
+    /// Withdraws all labels whenever the kind has an outdated host, which would not withdraw its own changes.
+    async fn withdraw_beside_outdated_host(&self) {
         let mut view = self.runtime.0.directory.subscribe();
         let is_due = |view: &TableView| {
             view.as_ref().is_ok_and(|table| {
                 table.labels.contains_key(&*self.kind)
-                    && !table.kinds.get(&*self.kind).is_none_or(compat::allows_extended)
+                    && table.kinds.get(&*self.kind).is_some_and(|kind| !kind.outdated.is_empty())
             })
         };
         while view.wait_for(is_due).await.is_ok() {
@@ -186,16 +186,6 @@ impl LabelChecker {
         let (Some(checked), Some((_, store))) = (table.kinds.get(&**kind), &table.marker) else {
             return Ok(());
         };
-
-        // A host of an earlier release stays in the table for a moment after its last shard.
-        let mut view = runtime.0.directory.subscribe();
-        let is_upgraded = |view: &TableView| {
-            view.as_ref()
-                .is_ok_and(|table| table.kinds.get(&**kind).is_none_or(compat::allows_extended))
-        };
-        if view.wait_for(is_upgraded).await.is_err() {
-            return Ok(());
-        }
 
         let labels = CompleteLabels {
             versions: hosted.behavior.label_versions(),
@@ -283,11 +273,7 @@ impl LabelChecker {
             let shards =
                 claims.iter().filter(|(_, claim)| claim.node == node).map(|(number, _)| *number);
             let status = label_status(runtime, node, kind, shards.collect()).await;
-            let is_equal = status.is_some_and(|status| match status.versions {
-                Some(versions) => versions == hosted.behavior.label_versions(),
-                None => status.names == hosted.behavior.label_names(),
-            });
-            if !is_equal {
+            if status.is_none_or(|status| status.versions != hosted.behavior.label_versions()) {
                 let reason = format!("the host {} has other labels, or is not ready", node.short());
                 return Err(Error::Unavailable(reason));
             }

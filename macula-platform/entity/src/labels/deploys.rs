@@ -5,7 +5,7 @@
 //! - A check records its labels only if all claims are still those with which it began.
 //! - Between its claim and its first commit, a host withdraws each label that its program has changed. The table that has the claim
 //!   also has each earlier record.
-//! - Hosts up to release 0.3.0 withdraw nothing. So the key does not count beside such a host, and the other hosts delete it.
+//! - An outdated host withdraws nothing. So the key does not count beside such a host, and the other hosts delete it.
 //! - A repair of a state without a host deletes the key, and the key does not count for another store.
 //!
 //! Functions cannot be compared. So a label has changed if its version has, which is that of the program unless the kind declares
@@ -23,11 +23,11 @@ use crate::label_value::{StateLabels, name_of};
 use crate::limits::PAGE_ROWS;
 use crate::placement::complete_labels::withdraw;
 use crate::placement::table::{CompleteLabels, PlacementTable};
+use crate::rows;
 use crate::rows::record::EntityRecord;
 use crate::runtime::EntityRuntime;
 use crate::store::EntityStore;
 use crate::turn::labels_of;
-use crate::{compat, rows};
 
 /// Number of the entities with each label that join the sample, because few states may have that label.
 const SAMPLED_PER_LABEL: usize = 8;
@@ -120,7 +120,7 @@ pub(super) async fn is_label_unchanged(
     let hosts = table.kinds.get(kind);
     let holds = complete.versions.contains_key(label)
         && table.marker.as_ref().is_some_and(|(_, chosen)| *chosen == complete.store)
-        && hosts.is_none_or(compat::allows_extended);
+        && hosts.is_none_or(|hosts| hosts.outdated.is_empty());
     if !holds {
         return Ok(false);
     }

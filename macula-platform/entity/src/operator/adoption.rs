@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::copy::{switch, while_paused};
-use crate::compat;
 use crate::error::Error;
 use crate::placement::directory;
 use crate::runtime::EntityRuntime;
@@ -45,25 +44,26 @@ pub async fn adopt_store(
     store.id().await?;
 
     let local = OwningCluster::local(&kv).await?;
-    let marker = directory::read(&kv).await?.0.marker;
+    let (table, _) = directory::read(&kv).await?;
+    table.check_hosts("the adoption")?;
+    let marker = table.marker;
     if !is_forced {
         let owner = match OwningCluster::read(&*store).await? {
             Some(owner) if owner.id == local.id => "belongs to this cluster already".to_owned(),
             Some(owner) => format!("belongs to the cluster {}", owner.id),
-            None => "names no cluster".to_owned(),
+            None => "names no cluster, so stop all hosts that use it first".to_owned(),
         };
         return Err(Error::Conflict(format!(
             "the database {owner}. Nothing was changed: force the adoption (--force) to stop the entities of each other \
              cluster that uses it"
         )));
     }
-    compat::check_adoption(shared).await?;
 
     let chosen = marker.as_ref().map(|(_, revision)| *revision);
     let current = marker.map_or_else(|| name.to_owned(), |(marker, _)| marker.name);
     while_paused(&kv, chosen, async |began| {
         let adopted = async {
-            // Hosts of release 0.2.0 know no owner. The new id keeps them from starting.
+            // The new id also keeps hosts from starting whose release knows no owner of a database.
             shared.renew().await?;
             local.seize(&*store).await?;
             tokio::time::sleep(NOTICE_TIME).await;

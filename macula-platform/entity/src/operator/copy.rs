@@ -55,7 +55,7 @@ pub struct CopyReport {
     pub entities: u64,
     /// Number of messages that wait for their entities.
     pub messages: u64,
-    /// Hosts whose release cannot say whether they reach the new store.
+    /// Always empty, because a copy checks that each host reaches the new store.
     pub unchecked_hosts: Vec<NodeId>,
 }
 
@@ -69,6 +69,7 @@ pub(crate) async fn copy(
     let kv = &runtime.0.parts.kv.for_new_user();
     let stores = &runtime.0.parts.stores;
     let (table, _) = directory::read(kv).await?;
+    table.check_hosts("the copy")?;
     let (marker, chosen) = table
         .marker
         .clone()
@@ -91,7 +92,7 @@ pub(crate) async fn copy(
     }
 
     let target = claim(target, kv).await?;
-    let unchecked_hosts = check_hosts(runtime, &table, &new_marker).await?;
+    check_hosts(runtime, &table, &new_marker).await?;
     while_paused(kv, Some(chosen), async |began| {
         let earlier_kinds = table.kinds.into_keys().collect();
         fence_owners(&*source, &wait_for_owners(kv).await?, &earlier_kinds).await?;
@@ -104,17 +105,17 @@ pub(crate) async fn copy(
 
         let (entities, messages) = replace_rows(&*source, &*target, epoch).await?;
         switch(kv, began, &new_marker).await?;
-        Ok(CopyReport { from: marker.name, entities, messages, unchecked_hosts })
+        Ok(CopyReport { from: marker.name, entities, messages, unchecked_hosts: Vec::new() })
     })
     .await
 }
 
-/// Checks that each host can use the target. Returns the hosts that do not know the request.
+/// Checks that each host can use the target.
 async fn check_hosts(
     runtime: &EntityRuntime,
     table: &PlacementTable,
     target: &StoreMarker,
-) -> Result<Vec<NodeId>, Error> {
+) -> Result<(), Error> {
     let hosts: BTreeSet<_> =
         table.kinds.values().flat_map(|kind| kind.hosts.keys().copied()).collect();
     let ask = |host| async move {
@@ -128,19 +129,17 @@ async fn check_hosts(
         }
     };
 
-    let mut unchecked = Vec::new();
     let mut failures = Vec::new();
     for (host, response) in join_all(hosts.into_iter().map(ask)).await {
         match response {
             Response::Accepted => {}
-            Response::Refused(Error::Unsupported(_)) => unchecked.push(host),
             Response::Refused(error) => failures.push(format!("{}: {error}", host.short())),
             _ => failures.push(format!("{} has not responded", host.short())),
         }
     }
 
     if failures.is_empty() {
-        return Ok(unchecked);
+        return Ok(());
     }
     Err(Error::Conflict(format!(
         "nothing was copied, because not all hosts can use the store {:?}. Correct or stop them: {}",

@@ -20,13 +20,13 @@ use crate::limits::{RECORD_LEN_MAX, millis};
 use crate::placement::complete_labels::withdraw;
 use crate::placement::directory::TableView;
 use crate::placement::table::PlacementTable;
+use crate::rows;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::{EntityStore, StoreCommit};
 use crate::wire::repair::{DROPS_MAX, EntityRepair};
 use crate::wire::{EntityMessage, REPAIR_REQUEST};
-use crate::{compat, rows};
 
 /// Time limit of a repair, which waits for a running handler.
 const TIMEOUT: Duration = Duration::from_secs(45);
@@ -83,13 +83,6 @@ impl EntityRuntime {
         let table = self.read_table().await?;
         if let Some(count) = self.repair_unhosted(&table, to, &repair).await? {
             return Ok(count);
-        }
-
-        // An owner up to release 0.3.0 might accept a state with a version, and then misread it.
-        if let EntityRepair::ReplaceState(state) = &repair
-            && !table.kinds.get(to.kind()).is_none_or(compat::allows_extended)
-        {
-            compat::check_state_version(to, state)?;
         }
 
         self.repair_at_owner(to, repair, table.revision).await
@@ -164,11 +157,8 @@ impl EntityRuntime {
     async fn call_owner(&self, to: &EntityAddress, repair: &EntityRepair) -> Result<usize, Error> {
         let message = EntityMessage { name: REPAIR_REQUEST.to_owned(), body: encode(repair) };
         let request = EntityRequest { to: to.clone(), message, once: None, timeout: TIMEOUT };
-        match EntityClient::new(self).call_with_retries(None, request).await {
-            Ok(reply) => wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string())),
-            Err(Error::Unsupported(_)) => Err(compat::repair_refusal(to)),
-            Err(error) => Err(error),
-        }
+        let reply = EntityClient::new(self).call_with_retries(None, request).await?;
+        wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string()))
     }
 }
 

@@ -9,8 +9,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
 use super::stored::read_record;
-use crate::address::{EntityAddress, QUEUE_KIND};
-use crate::compat::MixedKinds;
+use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
 use crate::limits::{MESSAGES_MAX, PAGE_ROWS, millis};
 use crate::placement::table::PlacementTable;
@@ -34,19 +33,17 @@ pub(super) async fn erase_rows(
     address: &EntityAddress,
     table: &PlacementTable,
 ) -> Result<usize, Error> {
+    table.check_hosts("a final deletion")?;
+
     let row = store.get(rows::state(address)).await?;
     let decoded = EntityRecord::decode(address, row.as_deref()).ok();
     let had_content = decoded.as_ref().is_none_or(EntityRecord::has_content);
     let mut record = decoded.unwrap_or_default();
-    let mixed_kinds = MixedKinds::in_table(table);
-    mixed_kinds.check_deletion(address, record.has_used_queues())?;
 
     // An earlier record of the entity may have named these queues.
-    if mixed_kinds.allows_extended(QUEUE_KIND) {
-        Box::pin(runtime.list_queues(table)).await?;
-        for queue in runtime.further_queues(address, &table.queues) {
-            record.note_queue(queue.id());
-        }
+    Box::pin(runtime.list_queues(table)).await?;
+    for queue in runtime.further_queues(address, &table.queues) {
+        record.note_queue(queue.id());
     }
 
     let page = read_inbox(store, address, rows::inbox(address)).await?;

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::capabilities::OutdatedHost;
 use super::table::{COPY_KEY, KindTable, PlacementTable, ShardClaim};
 use crate::address::{EntityAddress, QUEUE_KIND};
 use crate::error::Error;
@@ -78,20 +79,6 @@ impl PlacementDirectory {
         self.view.borrow().clone()
     }
 
-    /// Returns true if a host of a kind understands batches of calls.
-    pub(crate) fn takes_batches(&self, kind: &str, node: NodeId) -> bool {
-        let view = self.view.borrow();
-        let host = view.as_ref().ok().and_then(|table| table.kinds.get(kind)?.hosts.get(&node));
-        host.is_some_and(|host| host.offer.takes_batches)
-    }
-
-    /// Returns true if a host of a kind keeps the notices that a follower has missed.
-    pub(crate) fn keeps_notices(&self, kind: &str, node: NodeId) -> bool {
-        let view = self.view.borrow();
-        let host = view.as_ref().ok().and_then(|table| table.kinds.get(kind)?.hosts.get(&node));
-        host.is_some_and(|host| host.offer.keeps_notices)
-    }
-
     /// Returns a number that changes when a node gains or loses a shard.
     pub(crate) fn claims_digest(&self, node: NodeId) -> u64 {
         let Ok(table) = self.view() else { return 0 };
@@ -118,17 +105,33 @@ impl PlacementDirectory {
 }
 
 /// Returns the claim to the shard of an entity.
+///
+/// The error for an outdated owner lets a call go on, because the keys of a host that was killed stay until its lease ends.
 pub(crate) fn owner_in(view: &TableView, address: &EntityAddress) -> Result<ShardClaim, Error> {
     let table = view.as_ref().map_err(Clone::clone)?;
-    table.claim(address.shard()).copied().ok_or_else(|| {
-        let kind = address.kind();
-        Error::Unavailable(match table.kinds.get(kind) {
-            _ if table.is_copying => "the entities are being copied to another store".to_owned(),
-            Some(table) if table.staying().next().is_some() => "its shard has no owner".to_owned(),
-            Some(table) if !table.hosts.is_empty() => no_working_host(kind, table),
-            _ => no_host(kind, table),
-        })
-    })
+    let shard = address.shard();
+    let placed = table.kinds.get(&shard.kind);
+    let Some(claim) = placed.and_then(|placed| placed.claims.get(&shard.number)) else {
+        return Err(Error::Unavailable(no_owner(address.kind(), table)));
+    };
+
+    if placed.is_some_and(|placed| placed.outdated.contains(&claim.node)) {
+        let owner = OutdatedHost { node: claim.node, kind: Arc::clone(&shard.kind) };
+        return Err(Error::Unavailable(owner.to_string()));
+    }
+    Ok(*claim)
+}
+
+fn no_owner(kind: &str, table: &PlacementTable) -> String {
+    match table.kinds.get(kind) {
+        _ if table.is_copying => "the entities are being copied to another store".to_owned(),
+        Some(placed) if placed.staying().next().is_some() => "its shard has no owner".to_owned(),
+        Some(placed) if !placed.hosts.is_empty() => match table.outdated_host() {
+            Some(host) => host.to_string(),
+            None => no_working_host(kind, placed),
+        },
+        _ => no_host(kind, table),
+    }
 }
 
 fn no_working_host(kind: &str, table: &KindTable) -> String {

@@ -11,7 +11,7 @@
 //! | `kinds/KIND/projection/NAME` | the stamp by which a projection notices the restore of a database. The table skips it | none |
 //! | `kinds/macula-jobs/hold/WORKER/LEASE` | none: a worker of jobs lives. The table skips these keys | its own |
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -49,6 +49,8 @@ pub(crate) struct PlacementTable {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct KindTable {
     pub(crate) hosts: BTreeMap<NodeId, HostEntry>,
+    /// Hosts among them that are [outdated](super::capabilities).
+    pub(crate) outdated: BTreeSet<NodeId>,
     pub(crate) claims: BTreeMap<u8, ShardClaim>,
     /// Last owners of the shards that are free.
     released: BTreeMap<u8, NodeId>,
@@ -83,32 +85,31 @@ impl CompleteLabels {
 /// Hashes of the entities whose handlers have blocked a program, each with the number of its last stall.
 pub(crate) type BlockingEntities = BTreeMap<u64, u64>;
 
-/// Value of a host's key.
+/// Value of a host's key. A table can have those of all releases, because a key outlasts its host until the lease ends.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HostOffer {
     pub(crate) version: String,
     pub(crate) is_leaving: bool,
-    /// Reason why the host cannot work. Such a host also leaves, which hosts of all releases understand.
+    /// Reason why the host cannot work. Such a host also leaves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<String>,
-    /// `None` for a host whose release plans without it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) start: Option<VersionStart>,
-    /// True if the host understands batches of calls.
     #[serde(default)]
-    pub(crate) takes_batches: bool,
-    /// True if the host reads extended records, which no host up to release 0.3.0 does.
+    pub(crate) start: VersionStart,
+    /// Flag of a [capability](super::capabilities).
     #[serde(default)]
-    pub(crate) reads_extended: bool,
-    /// Random number of the host's process, which shows that a lost lease was no crash. Releases up to 0.3.0 have none.
+    pub(super) takes_batches: bool,
+    /// Flag of a capability.
+    #[serde(default)]
+    pub(super) reads_extended: bool,
+    /// Random number of the host's process, which shows that a lost lease was no crash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) process: Option<u64>,
     /// Entities for which the process counts as restarted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) blockers: BlockingEntities,
-    /// True if the host keeps the notices that a follower has missed, and remembers a follower for as long as that asks.
+    /// Flag of a capability.
     #[serde(default)]
-    pub(crate) keeps_notices: bool,
+    pub(super) keeps_notices: bool,
 }
 
 /// Latest start of a host of one version. All fields are zero for a host that has never worked.
@@ -158,9 +159,14 @@ pub(crate) fn shard_key(shard: &ShardId) -> Bytes {
 }
 
 impl KindTable {
-    /// Returns the hosts that work and do not drain.
+    /// Returns the hosts that are not outdated.
+    pub(crate) fn supported(&self) -> impl Iterator<Item = (&NodeId, &HostEntry)> + Clone {
+        self.hosts.iter().filter(|(node, _)| !self.outdated.contains(node))
+    }
+
+    /// Returns those of them that work and do not drain.
     pub(crate) fn staying(&self) -> impl Iterator<Item = (&NodeId, &HostEntry)> + Clone {
-        self.hosts.iter().filter(|(_, host)| !host.offer.is_leaving)
+        self.supported().filter(|(_, host)| !host.offer.is_leaving)
     }
 
     /// Returns true if another host can take the shards of a node.
@@ -212,16 +218,20 @@ impl PlacementTable {
     }
 
     fn apply_host(&mut self, kind: &str, node: NodeId, item: Option<&KeyValue>) {
-        let hosts = &mut self.kinds.entry(kind.into()).or_default().hosts;
+        let table = self.kinds.entry(kind.into()).or_default();
         let entry = item.and_then(|item| {
             let offer = wire::decode(&item.value).ok()?;
             let lease = item.lease?;
             Some(HostEntry { offer, lease, joined: item.created })
         });
-        match entry {
-            Some(entry) => hosts.insert(node, entry),
-            None => hosts.remove(&node),
-        };
+
+        table.hosts.remove(&node);
+        table.outdated.remove(&node);
+        let Some(entry) = entry else { return };
+        if entry.offer.is_outdated() {
+            table.outdated.insert(node);
+        }
+        table.hosts.insert(node, entry);
     }
 
     fn apply_claim(&mut self, kind: &str, shard: u8, item: Option<&KeyValue>, at_ms: u64) {

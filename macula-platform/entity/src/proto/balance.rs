@@ -66,9 +66,11 @@ pub(crate) fn plan(
         let has_successor = !receiver.is_leaving;
         receiver.shards += 1;
         let must_leave = |load: &HostLoad| load.is_leaving && has_successor && load.shards > 0;
+        // An outdated host would claim each shard that moves.
+        let may_balance = has_successor && table.outdated.is_empty();
         let givers = loads
             .iter_mut()
-            .filter(|load| must_leave(load) || (has_successor && load.shards > least + 1));
+            .filter(|load| must_leave(load) || (may_balance && load.shards > least + 1));
         let Some(giver) = givers.max_by_key(|load| (load.is_leaving, load.shards)) else { break };
         giver.shards -= 1;
         plan.release += usize::from(giver.lease == own);
@@ -78,7 +80,7 @@ pub(crate) fn plan(
 
 /// Returns the hosts in the order in which they joined.
 fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
-    let mut hosts: Vec<_> = table.hosts.values().collect();
+    let mut hosts: Vec<_> = table.supported().map(|(_, host)| host).collect();
     hosts.sort_by_cached_key(|host| host.joined);
     let target = target_version(table);
     let mut shards = BTreeMap::new();

@@ -5,16 +5,10 @@
 //!
 //! The target does not depend on the claims, so no move of a shard changes it.
 
-use crate::compat;
 use crate::placement::table::{HostEntry, KindTable};
 
 /// Returns the version that is being started; `None` if all hosts leave.
 pub(super) fn target_version(table: &KindTable) -> Option<&str> {
-    // All hosts need the same plan.
-    if compat::has_earlier_release(table) {
-        return compat::target_version(table);
-    }
-
     let staying = table.staying().map(|(_, host)| host);
     let order = |host: &&HostEntry| (host.offer.start, host.joined);
     let last = staying.clone().max_by_key(order)?;
@@ -22,7 +16,7 @@ pub(super) fn target_version(table: &KindTable) -> Option<&str> {
 
     // The deploy of the rival continues if the last version has not grown since the rival's start, and the rival has not shrunk.
     let continues = |rival: &&HostEntry| {
-        let [own, other] = [last, *rival].map(|host| host.offer.start.unwrap_or_default());
+        let [own, other] = [last, *rival].map(|host| host.offer.start);
         let (_, grown_at) = own.peak;
         let hosts = table.staying().filter(|(_, host)| host.offer.version == rival.offer.version);
         grown_at < other.revision && hosts.count() >= other.hosts

@@ -76,9 +76,9 @@ use macula_core::random::SeededRng;
 
 use super::placement::ShardOrder;
 use crate::address::{EntityAddress, ShardId};
-use crate::compat::MixedKinds;
 use crate::config::Config;
 use crate::error::EntityStoreError;
+use crate::placement::capabilities::OutdatedHost;
 use crate::rows::usage::TenantMeasurement;
 use crate::wire::Response;
 use activations::ActivationTable;
@@ -133,7 +133,7 @@ pub(crate) struct ShardHost {
     /// Random number that no other process has.
     process: u64,
     kinds: HostedKinds,
-    mixed_kinds: MixedKinds,
+    outdated_host: Option<OutdatedHost>,
     pub(crate) queue_notes: HostQueueNotes,
     /// True for the embedded store, which shows only commits that a majority has.
     is_embedded: bool,
@@ -177,7 +177,7 @@ impl ShardHost {
             config,
             process,
             kinds: HostedKinds::default(),
-            mixed_kinds: MixedKinds::default(),
+            outdated_host: None,
             queue_notes: HostQueueNotes::default(),
             is_embedded: false,
             store_error: None,
@@ -354,7 +354,7 @@ impl Machine for ShardHost {
             Input::Kind(kind, settings) => self.kinds.insert(kind, settings),
             Input::Projections(kind, keys) => self.kinds.set_projections(kind, keys),
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
-            Input::MixedKinds(kinds) => self.mixed_kinds = kinds,
+            Input::OutdatedHost(host) => self.outdated_host = host,
             Input::Queues(queues) => self.queue_notes.stored = queues,
             Input::Store { is_embedded } => self.is_embedded = is_embedded,
             Input::Partitioned(is_partitioned) => self.commits.set_partitioned(is_partitioned),

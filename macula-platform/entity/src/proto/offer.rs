@@ -3,8 +3,7 @@
 use macula_core::identity::NodeId;
 use macula_platform_store::kv::command::Revision;
 
-use crate::compat;
-use crate::placement::table::{BlockingEntities, HostOffer, KindTable, VersionStart};
+use crate::placement::table::{HostOffer, KindTable, VersionStart};
 
 /// Maximum length of the problem in an offer, in characters.
 const PROBLEM_LEN_MAX: usize = 512;
@@ -18,18 +17,9 @@ pub(super) struct OwnOffer {
 
 impl OwnOffer {
     pub(super) fn new(version: String) -> Self {
-        let start = Some(VersionStart::default());
-        let value = HostOffer {
-            version,
-            is_leaving: true,
-            problem: None,
-            start,
-            takes_batches: true,
-            reads_extended: true,
-            process: None,
-            blockers: BlockingEntities::new(),
-            keeps_notices: true,
-        };
+        let mut value = HostOffer::of_this_release();
+        value.version = version;
+        value.is_leaving = true;
         Self { value, hosts: 0 }
     }
 
@@ -40,14 +30,13 @@ impl OwnOffer {
 
     /// Notes the start of this host, and later ones of its version. A new lease or a cancelled drain is no start.
     pub(super) fn observe_starts(&mut self, node: NodeId, table: &KindTable, revision: Revision) {
-        let HostOffer { version, is_leaving: false, start: Some(start), .. } = &mut self.value
-        else {
+        let HostOffer { version, is_leaving: false, start, .. } = &mut self.value else {
             return;
         };
 
         let others =
             table.staying().filter(|(other, _)| **other != node).map(|(_, host)| &host.offer);
-        let start_of = |offer: &HostOffer| offer.start.unwrap_or_default();
+        let start_of = |offer: &HostOffer| offer.start;
         let peers = others.clone().filter(|offer| offer.version == *version).map(start_of);
         let later = |revision: Revision, start: VersionStart| revision.max(start.revision);
         let latest = match self.hosts {
@@ -65,12 +54,5 @@ impl OwnOffer {
             *start = VersionStart { revision: latest, hosts, peak };
         }
         self.hosts = hosts;
-    }
-
-    /// Returns true if the offer in a table needs no write.
-    pub(super) fn matches(&self, found: &HostOffer, table: &KindTable) -> bool {
-        // Beside an earlier release, no plan uses the start, so a new one is not worth a write.
-        let start = if compat::has_earlier_release(table) { found.start } else { self.value.start };
-        *found == HostOffer { start, ..self.value.clone() }
     }
 }

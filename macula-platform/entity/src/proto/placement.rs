@@ -8,6 +8,7 @@
 //! - A shard is opened only under a claim of the current lease, and after the store has passed its check.
 //! - A shard is aborted in the step in which its lease lapses, its claim disappears, or the marker of the store changes.
 //! - Under one claim, a shard only goes from open towards closed. The node deletes the claim only when the shard is closed.
+//! - Beside an [outdated host](crate::placement::capabilities), the node claims shards only of kinds that have worked here.
 //! - At most one transaction, one grant and one check of the store are in flight.
 //! - The end of a lease only moves ahead, in whichever order its renewals arrive.
 
@@ -31,6 +32,7 @@ use super::offer::OwnOffer;
 use super::stalls::ProgramStalls;
 use crate::address::ShardId;
 use crate::config::Config;
+use crate::placement::capabilities::OutdatedHost;
 use crate::placement::table::{COPY_KEY, KindTable, PlacementTable, host_key, shard_key};
 use lease::LeaseLoss;
 
@@ -351,10 +353,16 @@ impl ShardPlacement {
     fn reconcile_kinds(&mut self, now: Instant, table: &PlacementTable, lease: LeaseId) {
         let mut kinds = std::mem::take(&mut self.kinds);
         let empty = KindTable::default();
+        let outdated = table.outdated_host();
         let mut txns = Vec::new();
         for (kind, state) in &mut kinds {
-            let step =
-                KindStep { now, lease, kind, table: table.kinds.get(kind).unwrap_or(&empty) };
+            let step = KindStep {
+                now,
+                lease,
+                kind,
+                table: table.kinds.get(kind).unwrap_or(&empty),
+                blocker: if state.has_joined { None } else { outdated.as_ref() },
+            };
             let serves = state.is_hosted && self.phase != HostPhase::Stopping && !table.is_copying;
             step.observe_hosts(state);
             self.update_offer(&step, state, table.revision);
@@ -444,8 +452,10 @@ impl ShardPlacement {
     fn update_offer(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, revision: Revision) {
         let sample = self.sampled.get(step.kind);
         let decodes_states = sample.is_some_and(Option::is_none);
-        let works = self.usable_store.is_some() && decodes_states;
+        let works = self.usable_store.is_some() && decodes_states && step.blocker.is_none();
+        let blocker = step.blocker.map(ToString::to_string);
         let problem = self.store_problem.as_deref().or_else(|| sample?.as_deref());
+        let problem = blocker.as_deref().or(problem);
         state.offer.set_condition(self.phase != HostPhase::Running || !works, problem);
         state.offer.value.process = self.process;
         state.offer.value.blockers = self.stalls.blockers();
@@ -470,7 +480,7 @@ impl ShardPlacement {
             if offer.start < own.start && writers.nth(START_WRITERS - 1).is_some() {
                 offer.start = own.start;
             }
-            state.offer.matches(&offer, step.table)
+            offer == *own
         })
     }
 
@@ -509,7 +519,7 @@ impl ShardPlacement {
         plan: BalancePlan,
     ) -> Option<Txn> {
         let marker = self.usable_store?;
-        if !self.sampled.contains_key(step.kind) {
+        if !self.sampled.contains_key(step.kind) || step.blocker.is_some() {
             return None;
         }
         // A host that drains, or cannot decode the states, is only better than none.
@@ -545,6 +555,8 @@ struct KindStep<'a> {
     lease: LeaseId,
     kind: &'a Arc<str>,
     table: &'a KindTable,
+    /// Outdated host that keeps this node from beginning to work.
+    blocker: Option<&'a OutdatedHost>,
 }
 
 impl KindStep<'_> {

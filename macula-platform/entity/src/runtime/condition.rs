@@ -24,6 +24,8 @@ pub enum HostObstacle {
     Store(String),
     /// The program cannot decode the stored states of a kind.
     States(String),
+    /// The cluster has a host of a release before the previous one.
+    Outdated(String),
 }
 
 /// Operation of a host. Causes come before their effects.
@@ -146,20 +148,17 @@ impl HostCondition {
     }
 
     /// Returns the reason why a kind has never worked here. `unread` is the reason why the placement cannot be read.
-    pub(crate) fn obstacle(&self, kind: &str, unread: Option<&str>) -> Option<HostObstacle> {
-        if self.joined.contains(kind) {
-            return None;
-        }
+    pub(crate) fn obstacle(&self, kind: &str, unread: Option<&str>) -> HostObstacle {
         if let Some(sample) = self.samples.get(kind).filter(|sample| sample.has_failed()) {
-            return Some(HostObstacle::States(sample.details(kind)));
+            return HostObstacle::States(sample.details(kind));
         }
         let voters = self.failure_of(HostOperation::Lease).or(unread);
-        Some(match (voters, self.problem()) {
+        match (voters, self.problem()) {
             (Some(reason), _) => {
                 HostObstacle::Waiting(format!("this host waits for the voters: {reason}"))
             }
             (None, Some(reason)) => HostObstacle::Store(reason),
             (None, None) => HostObstacle::Waiting("this host has not reached its store yet".into()),
-        })
+        }
     }
 }

@@ -20,7 +20,8 @@ proptest! {
         let mut table = KindTable::default();
         let hosts: Vec<(u8, bool)> = (1..).zip(leaving.into_iter().chain([false])).collect();
         for (number, is_leaving) in &hosts {
-            let offer = HostOffer { is_leaving: *is_leaving, ..HostOffer::default() };
+            let mut offer = HostOffer::of_this_release();
+            offer.is_leaving = *is_leaving;
             table.hosts.insert(node(*number), HostEntry { offer, lease: (*number).into(), joined: (*number).into() });
         }
         let claim = |number: u8| ShardClaim { node: node(number), lease: number.into(), created: 0 };

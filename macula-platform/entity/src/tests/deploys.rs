@@ -7,16 +7,12 @@ use macula_core::settings::{ms, secs};
 use macula_core::wire;
 use macula_platform_raft::harness::until;
 use macula_platform_storage::harness::node;
-use macula_platform_store::kv::StoreClientInternals as _;
-use macula_platform_store::kv::command::{Txn, TxnOp};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::account::{Account, AccountOp, KIND, address, call};
+use super::account::{Account, AccountOp, address, call};
 use super::cluster::AccountCluster;
 use super::host_faults::{ALL_OPERATIONS, HostFaults};
-use crate::limits::RECORD_LEN_MAX;
-use crate::placement::table::{HostOffer, host_key};
 use crate::rows::record::EntityRecord;
 use crate::{EntityRuntimeInternals as _, HostObstacle, rows};
 
@@ -178,23 +174,4 @@ async fn lease_that_lapses_at_its_host_costs_no_more_than_a_crash() {
     call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
     let took = TokioClock.now() - began;
     assert!(took < ms(3_300), "the entity was unavailable for {took:?}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn replies_get_rows_of_their_own_only_when_all_hosts_read_them() {
-    let cluster = AccountCluster::of(1).await;
-    let kv = &cluster.caller.0.parts.kv;
-    let lease = kv.grant_private(secs(3)).await.unwrap().lease;
-    let value = wire::encode(&HostOffer { is_leaving: true, ..HostOffer::default() }).unwrap();
-    let put = TxnOp::Put { key: host_key(KIND, node(99)), value, lease: Some(lease) };
-    kv.txn(Txn { then: vec![put], ..Txn::default() }).await.unwrap();
-    let directory = &cluster.hosts[&11].runtime.0.directory;
-    let is_mixed = || crate::compat::has_earlier_release(&directory.view().unwrap().kinds[KIND]);
-    until(is_mixed).await;
-    assert!(directory.takes_batches(KIND, node(11)) && !directory.takes_batches(KIND, node(99)));
-    let pad = || call(&cluster.caller, "a", AccountOp::Pad(RECORD_LEN_MAX - 200));
-    let refusal = pad().await.unwrap_err().to_string();
-    assert!(refusal.contains("upgrade all hosts"), "{refusal}");
-    until(|| !is_mixed()).await;
-    pad().await.unwrap();
 }

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use macula_core::identity::NodeId;
-use macula_core::network::{BoxedFuture, RequestHandler};
-use macula_platform_raft::harness::Lane;
+use macula_core::network::BoxedFuture;
 use macula_platform_storage::harness::node;
 use macula_platform_store::kv::Kv;
 
@@ -58,10 +56,6 @@ impl SharedEntityStore for Database {
         Box::pin(async { Ok(self.0.rows.lock().keys().any(|key| key != OWNER_KEY)) })
     }
 
-    fn has_earlier_hosts(&self) -> StoreFuture<'_, bool> {
-        Box::pin(async { Ok(false) })
-    }
-
     fn renew(&self) -> StoreFuture<'_, String> {
         self.0.id()
     }
@@ -96,18 +90,8 @@ async fn racing_first_hosts_agree_and_get_no_epoch_once_the_owner_has_changed() 
     assert!(error.to_string().contains("belongs to another cluster"), "{error}");
 }
 
-/// Service of a release that cannot decode the request.
-#[derive(Debug)]
-struct EarlierRelease;
-
-impl RequestHandler for EarlierRelease {
-    fn serve(&self, _from: NodeId, _request: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
-        Box::pin(async { Err("unknown variant `check_store`".to_owned()) })
-    }
-}
-
 #[tokio::test(start_paused = true)]
-async fn copy_refuses_silent_hosts_and_names_those_of_an_earlier_release() {
+async fn copy_refuses_silent_hosts() {
     let setup = ClusterSetup { is_embedded: true, ..ClusterSetup::default() };
     let cluster = AccountCluster::start(2, setup).await;
     cluster.rates.lock().calls = 1.0;
@@ -117,6 +101,5 @@ async fn copy_refuses_silent_hosts_and_names_those_of_an_earlier_release() {
         "{error}"
     );
     cluster.rates.lock().calls = 0.0;
-    cluster.world.group.wires.serve(node(12), Lane::Application, Arc::new(EarlierRelease));
-    assert_eq!(cluster.caller.copy_to("memory", false).await.unwrap().unchecked_hosts, [node(12)]);
+    assert_eq!(cluster.caller.copy_to("memory", false).await.unwrap().unchecked_hosts, []);
 }

@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use macula_core::wire;
 use serde::Deserialize;
 
-use crate::address::EntityAddress;
-use crate::compat::check_state_version;
 use crate::rows::record::{EntityRecord, encode};
 use crate::state_version::VersionedState;
 
@@ -31,11 +29,8 @@ fn only_a_later_version_is_closed_to_earlier_releases() {
         _stamp: u64,
     }
 
-    let address = EntityAddress::new("usage", "a").unwrap();
     for version in [1, 2] {
         let state = VersionedState::join(version, encode(&7));
-        assert_eq!(check_state_version(&address, &state).is_ok(), version == 1);
-
         let mut record = EntityRecord::default();
         record.state = Some(state);
         let row = record.to_row().unwrap();

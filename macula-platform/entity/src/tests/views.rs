@@ -427,6 +427,18 @@ async fn deploys_and_restarts_make_only_changed_labels_partial() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn outdated_host_ends_the_record_of_complete_labels() {
+    let cluster = with_stored([1]).await;
+    complete(&cluster).await;
+    let is_recorded = || cluster.caller.0.directory.view().unwrap().labels.contains_key(KIND);
+    drop(cluster.caller.0.directory.subscribe());
+    until(|| cluster.caller.0.directory.view().is_ok() && is_recorded()).await;
+
+    cluster.add_outdated_host(KIND).await;
+    until(|| !is_recorded()).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn summaries_heal_after_a_host_that_drops_them_and_are_read_without_entities() {
     let mut cluster = ViewCluster::of(0).await;
     cluster.probe.len.summary = Some(7);

@@ -144,16 +144,21 @@ fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding
         NodeFinding::new(FindingKind::EntityFailing, format!("{first}{others}: {reason}"))
     });
 
-    // A problem of the store that is also an obstacle is reported once, as the obstacle.
+    // A problem that is also an obstacle is reported once, as the obstacle.
     let obstacles = entities.obstacles();
     let store = entities
         .store_problem()
         .filter(|reason| !obstacles.contains(&HostObstacle::Store(reason.clone())))
         .map(|reason| NodeFinding::new(FindingKind::EntityStoreFailing, reason));
+    let outdated = entities
+        .outdated_host()
+        .filter(|host| !obstacles.contains(&HostObstacle::Outdated(host.clone())))
+        .map(|host| NodeFinding::new(FindingKind::EntityHostOutdated, host));
     let obstacles = obstacles.into_iter().map(|obstacle| match obstacle {
         HostObstacle::Waiting(reason) => NodeFinding::new(FindingKind::EntityHostWaiting, reason),
         HostObstacle::Store(reason) => NodeFinding::new(FindingKind::EntityStoreUnreached, reason),
         HostObstacle::States(reason) => NodeFinding::new(FindingKind::EntitiesUndecodable, reason),
+        HostObstacle::Outdated(host) => NodeFinding::new(FindingKind::EntityUpgradeBlocked, host),
     });
 
     let labels = entities.label_problems().into_iter();
@@ -169,6 +174,7 @@ fn entity_findings(entities: &EntityRuntime) -> impl Iterator<Item = NodeFinding
         .into_iter()
         .chain(store)
         .chain(hazard)
+        .chain(outdated)
         .chain(obstacles)
         .chain(labels)
         .chain(projections)

@@ -93,6 +93,9 @@ kinds! {
         /// The program cannot decode a sample of the stored states of a kind.
         EntitiesUndecodable = "entities_undecodable", "entities",
             "start a version that decodes them, for instance with `#[serde(default)]` on new fields; or repair the states, and the node continues by itself";
+        /// The node hosts entities, and has not begun to work, because another host runs a release before the previous one.
+        EntityUpgradeBlocked = "entity_upgrade_blocked", "entities",
+            "start the previous release of Macula on this node and on all other hosts first; or stop all older hosts, and the node continues by itself";
     }
     false => {
         /// The node misses other nodes, and a peer is connected to a later process with its identity.
@@ -206,6 +209,8 @@ kinds! {
         ProjectionDiverged = "projection_diverged", "entities", "raise its `projection_version`, and deploy; at the end of that rebuild, the log says which entities to remove from the copy";
         /// The database of the node's entities has a setting with which it can lose acknowledged commits.
         EntityStoreUnsafe = "entity_store_unsafe", "entities", "change that setting of the database; `macula doctor` says how";
+        /// A host of entities or jobs runs a release before the previous one.
+        EntityHostOutdated = "entity_host_outdated", "entities", "upgrade that host, or stop it";
     }
 }
 

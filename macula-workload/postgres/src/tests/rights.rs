@@ -4,7 +4,6 @@ use macula_platform_entity::{
     EntityStore as _, EntityStoreError, SharedEntityStore as _, StoreCommit,
 };
 use test_needs::needs;
-use tokio_postgres::types::Type;
 
 use super::fixture::{TestFolder, assert_contains, findings, put, until_ok, until_says, url_of};
 use crate::harness::PostgresServer;
@@ -33,13 +32,6 @@ async fn checks_name_missing_rights_and_settings_that_lose_commits() {
     app.commit(commit.clone()).await.unwrap();
     assert_ne!(owner.renew().await.unwrap(), id);
     assert_eq!(app.commit(commit).await, Err(EntityStoreError::Fenced));
-
-    app.get("a".to_owned()).await.unwrap();
-    assert_eq!(owner.has_earlier_hosts().await, Ok(false));
-    let earlier = "SELECT value FROM macula_entity_rows WHERE key = $1";
-    let key = Vec::<u8>::new();
-    app.0.run(async |it| it.query(earlier, &[(&key, Type::BYTEA)]).await).await.unwrap();
-    assert_eq!(owner.has_earlier_hosts().await, Ok(true));
 
     server.sql("ALTER TABLE macula_entity_rows SET UNLOGGED").unwrap();
     assert_contains(findings(&app).await, "unlogged");

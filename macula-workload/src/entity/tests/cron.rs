@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::state::EarlierRelease;
+use super::following::NoHandlers;
 use crate::entity::EntityContext;
 use crate::job::Cron;
 use crate::path::ChildId;
@@ -46,7 +46,7 @@ fn cron_reminder_ticks_once_outlasts_an_earlier_release_and_ends_by_forget() -> 
         bell.start().await?;
         mesh.until(ticks, |ticks| ticks.len() == 2).await?;
         node.workload().terminate_child(kind.clone()).await?;
-        node.host_kind("bell", KindOptions::default(), Arc::new(EarlierRelease)).await?;
+        node.host_kind("bell", KindOptions::default(), Arc::new(NoHandlers)).await?;
         sleep(Duration::from_secs(7)).await;
         node.workload().terminate_child(kind).await?;
         node.spawn_entities(Bell::entities()).await?;

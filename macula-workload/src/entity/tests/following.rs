@@ -4,13 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use macula_core::wire;
-use macula_platform::entity::KindOptions;
+use macula_platform::entity::{
+    EntityBehavior, EntityInstance, EntityTurn, KindOptions, TurnOutcome,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::cart::{Add, Cart, CartOp, Items, carts};
-use super::state::EarlierRelease;
 use crate::entity::{EntityAddress, EntityContext, EntityFollower, EntityRef, EntityRepair, Error};
 use crate::path::ChildId;
 use crate::test::{self, LocalMesh};
@@ -111,13 +113,30 @@ async fn followed_request_that_is_private_or_has_an_effect_fails() {
     assert_eq!(node.kv().get("macula/entities/state/cart/a").await, Ok(None));
 }
 
+/// Version of a program that lacks all requests.
+#[derive(Debug)]
+pub(super) struct NoHandlers;
+
+impl EntityBehavior for NoHandlers {
+    fn instantiate(&self) -> Box<dyn EntityInstance> {
+        Box::new(Self)
+    }
+}
+
+impl EntityInstance for NoHandlers {
+    fn handle(&mut self, turn: EntityTurn) -> BoxFuture<'_, Result<TurnOutcome, Error>> {
+        let error = Error::Unsupported(format!("no handler for {}", turn.message.name));
+        Box::pin(async move { Err(error) })
+    }
+}
+
 #[tokio::test(start_paused = true)]
-async fn follower_names_an_owner_of_an_earlier_release_and_waits_for_a_new_one() {
+async fn follower_reports_an_owner_without_its_request_and_waits_for_a_new_one() {
     let node = Node::start().await.unwrap();
-    node.host_kind("gauge", KindOptions::default(), Arc::new(EarlierRelease)).await.unwrap();
+    node.host_kind("gauge", KindOptions::default(), Arc::new(NoHandlers)).await.unwrap();
     let follow = || node.entity::<Gauge>("a").follow(&GaugeTens);
     let (mut patient, mut hasty) = (follow(), follow().timeout(Duration::from_secs(3)));
-    assert_contains(hasty.next().await.unwrap_err(), "upgrade all hosts");
+    assert_contains(hasty.next().await.unwrap_err(), "no handler for");
     node.workload().terminate_child(ChildId::new("gauge").unwrap()).await.unwrap();
     node.spawn_entities(Gauge::entities()).await.unwrap();
     assert_eq!(patient.next().await, Ok(0));

@@ -1,15 +1,10 @@
 //! Reads of a state without a request of the program.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use macula_platform::entity::{
-    EntityBehavior, EntityInstance, EntityTurn, KindOptions, TurnOutcome,
-};
 use serde::{Deserialize, Serialize};
 
-use crate::entity::{Entity, EntityContext, Error, Request};
+use crate::entity::{EntityContext, Error, Request};
 use crate::path::ChildId;
 use crate::test::{self, LocalMesh};
 use crate::tests::assert_contains;
@@ -87,32 +82,6 @@ async fn state_that_is_private_or_of_another_type_is_refused() {
     node.spawn_entities(Note::entities().private_state()).await.unwrap();
     note.append("x".to_owned(), 1).await.unwrap();
     assert!(matches!(note.state().await, Err(Error::Forbidden(_))));
-}
-
-/// Handlers of a release that has no request for the state.
-#[derive(Debug)]
-pub(super) struct EarlierRelease;
-
-impl EntityBehavior for EarlierRelease {
-    fn instantiate(&self) -> Box<dyn EntityInstance> {
-        Box::new(Self)
-    }
-}
-
-impl EntityInstance for EarlierRelease {
-    fn handle(&mut self, job: EntityTurn) -> BoxFuture<'_, Result<TurnOutcome, Error>> {
-        // An earlier host does not unwrap a followed request, as this one has done.
-        let name =
-            if job.message.name == "macula.state" { "macula.state" } else { "macula.follow" };
-        Box::pin(async move { Err(Error::Unsupported(format!("no handler for {name}"))) })
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn state_names_an_owner_of_an_earlier_release() {
-    let node = Node::start().await.unwrap();
-    node.host_kind(Note::KIND, KindOptions::default(), Arc::new(EarlierRelease)).await.unwrap();
-    assert_contains(node.entity::<Note>("a").state().await.unwrap_err(), "upgrade all hosts");
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,7 +24,7 @@ use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::{EntityStore, for_each_row};
 use crate::wire::erasure::{ErasureReceipt, has_job};
 use crate::wire::{EntityMessage, Request, Response, VolatileQuery};
-use crate::{compat, rows, service};
+use crate::{rows, service};
 
 /// Time for which a search waits for a page of the volatile entities of a host.
 const HOST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -196,8 +196,7 @@ impl PrefixSearch {
         }
 
         if !queues.is_empty() {
-            // This fails beside a host that would ignore the deletion.
-            owners(&self.table, QUEUE_KIND)?;
+            self.table.check_hosts("a final deletion")?;
         }
         Ok(QueueSearch::Found(queues))
     }
@@ -356,13 +355,9 @@ pub(super) fn is_unfinished(record: &EntityRecord) -> bool {
     record.is_being_deleted() || record.rows.has_work()
 }
 
-/// Returns the nodes that have shards of a kind. Fails beside a host that can neither list nor delete its entities.
+/// Returns the nodes that have shards of a kind. Fails beside an outdated host, which can neither list nor delete its entities.
 fn owners(table: &PlacementTable, kind: &str) -> Result<BTreeSet<NodeId>, Error> {
+    table.check_hosts("a final deletion")?;
     let Some(placed) = table.kinds.get(kind) else { return Ok(BTreeSet::new()) };
-    if !compat::allows_extended(placed) {
-        return Err(Error::Unsupported(format!(
-            "a host of the kind {kind:?} has a release without final deletion: upgrade all hosts of the kind"
-        )));
-    }
     Ok(placed.claims.values().map(|claim| claim.node).collect())
 }

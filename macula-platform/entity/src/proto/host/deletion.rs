@@ -6,40 +6,29 @@ use std::time::Duration;
 
 use super::activation::{Activation, HeldReply, WaitingCall};
 use super::queue_notes::HostQueueNotes;
-use crate::address::{EntityAddress, QUEUE_KIND};
-use crate::compat::MixedKinds;
+use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::rows::record::EntityRecord;
 use crate::turn::{TurnActions, TurnOutcome};
 use crate::wire::erasure::{CANCEL_JOB_PREFIX, DETACHED_JOB_REQUEST, ErasureReceipt};
 use crate::wire::{CallAttempt, RELABEL_REQUEST, STATE_REQUEST};
 
 /// Reduces the outcome of a deleting turn to its reply, and to what it sends to others.
-pub(super) fn prepare(
-    address: &EntityAddress,
-    record: &EntityRecord,
-    mixed_kinds: &MixedKinds,
-    outcome: &mut TurnOutcome,
-) -> Result<(), Error> {
+pub(super) fn prepare(address: &EntityAddress, outcome: &mut TurnOutcome) {
     let TurnActions { mut messages, publications, error, .. } =
         std::mem::take(&mut outcome.actions);
     messages.retain(|(to, _)| to != address);
 
-    let mut has_jobs = record.has_used_queues();
     for (_, message) in messages.iter_mut().filter(|(to, _)| to.is_queue()) {
         if !message.name.starts_with(CANCEL_JOB_PREFIX) {
             DETACHED_JOB_REQUEST.clone_into(&mut message.name);
         }
-        has_jobs = true;
     }
-    mixed_kinds.check_deletion(address, has_jobs)?;
 
     outcome.state = None;
     outcome.actions =
         TurnActions { messages, publications, error, deletes: true, ..TurnActions::default() };
     // For limits and quotas, the turn counts as an expiry at once.
     outcome.actions.expire(Some(Duration::ZERO));
-    Ok(())
 }
 
 /// Deletes the data of an entity, and closes it.
@@ -47,14 +36,11 @@ pub(super) fn begin(
     address: &EntityAddress,
     activation: &mut Activation,
     notes: &HostQueueNotes,
-    mixed_kinds: &MixedKinds,
     wall_ms: u64,
 ) {
     // An earlier record of the entity may have named these queues.
-    if mixed_kinds.allows_extended(QUEUE_KIND) {
-        for queue in notes.of_entity(address) {
-            activation.record_mut().note_queue(queue.id());
-        }
+    for queue in notes.of_entity(address) {
+        activation.record_mut().note_queue(queue.id());
     }
 
     activation.delete(address);

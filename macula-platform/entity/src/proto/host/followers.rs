@@ -87,7 +87,7 @@ impl FollowerNodes {
     }
 }
 
-/// Returns the time by which a follower reads again. A node up to release 0.3.0 names no interval.
+/// Returns the time by which a follower reads again.
 pub(super) fn next_read(now: Instant, follow_s: Option<u16>) -> Instant {
     let interval = Duration::from_secs(follow_s.map_or(0, u64::from));
     now + interval.clamp(FOLLOW_INTERVAL, FOLLOW_INTERVAL_MAX)

@@ -11,9 +11,9 @@ use macula_core::identity::NodeId;
 use super::kinds::KindSettings;
 use super::processes::KindProcesses;
 use crate::address::{EntityAddress, ShardId};
-use crate::compat::MixedKinds;
 use crate::error::{EntityStoreError, Error};
 use crate::limits::PAGE_ROWS;
+use crate::placement::capabilities::OutdatedHost;
 use crate::placement::kind_queues::KindQueues;
 use crate::proto::placement::ShardOrder;
 use crate::rows;
@@ -75,7 +75,8 @@ pub(crate) enum Input {
     Projections(Arc<str>, Arc<[ProjectionKeys]>),
     /// Monotonic time, and the wall clock just before it.
     Clock(Instant, Duration),
-    MixedKinds(MixedKinds),
+    /// Outdated host of any kind, if the cluster has one.
+    OutdatedHost(Option<OutdatedHost>),
     Queues(KindQueues),
     /// Type of the store that has the entities.
     Store {

@@ -17,7 +17,6 @@ use super::reply_quota::{self, ReplyCharge};
 use super::turn_changes::{TurnChanges, TurnResult, reply_of};
 use super::{ShardHost, deletion};
 use crate::address::EntityAddress;
-use crate::compat;
 use crate::error::{EntityStoreError, Error};
 use crate::limits::millis;
 use crate::rows::record::EntityRecord;
@@ -114,14 +113,10 @@ impl ShardHost {
         let wall_ms = self.wall_ms(now);
         let result = result.and_then(|mut outcome| {
             if outcome.actions.deletes {
-                deletion::prepare(address, activation.record(), &self.mixed_kinds, &mut outcome)?;
-            }
-            if let Some(state) = &outcome.state
-                && !is_volatile
-                && !self.mixed_kinds.allows_extended(address.kind())
-                && !activation.record().is_extended()
-            {
-                compat::check_state_version(address, state)?;
+                if let Some(host) = &self.outdated_host {
+                    return Err(host.refusal("a final deletion"));
+                }
+                deletion::prepare(address, &mut outcome);
             }
             TurnChanges::new(address, activation, &turn.source, outcome, is_volatile, wall_ms)
         });
@@ -164,19 +159,12 @@ impl ShardHost {
         }
 
         let wall_ms = self.wall_ms(now);
-        let is_mixed = !self.mixed_kinds.allows_reply_rows(address.kind());
-        if let Some(needed) = needed_space(activation, &mut source, &result, wall_ms, is_mixed) {
-            // A mixed kind has a host of release 0.2.0. As the next owner, that host would not find replies in rows of their
-            // own, and could run their calls again.
-            if is_mixed && overflow::would_begin(activation.record(), needed) {
-                let error = compat::overflow_refusal(address);
-                return self.refuse_turn(now, address, activation, source, error);
-            }
-            if !overflow::make_space(address, activation, needed) {
-                // The end of a commit runs this step again.
-                activation.running = Some(CurrentTurn { number, source, result: Some(result) });
-                return;
-            }
+        if let Some(needed) = needed_space(activation, &mut source, &result, wall_ms)
+            && !overflow::make_space(address, activation, needed)
+        {
+            // The end of a commit runs this step again.
+            activation.running = Some(CurrentTurn { number, source, result: Some(result) });
+            return;
         }
 
         if (*result).as_ref().is_ok_and(|changes| changes.outcome.actions.deletes) {
@@ -407,7 +395,7 @@ impl ShardHost {
             }
         }
         if deletes {
-            deletion::begin(address, activation, &self.queue_notes, &self.mixed_kinds, wall_ms);
+            deletion::begin(address, activation, &self.queue_notes, wall_ms);
         }
     }
 
@@ -521,7 +509,6 @@ fn needed_space(
     source: &mut TurnSource,
     result: &TurnResult,
     wall_ms: u64,
-    is_mixed: bool,
 ) -> Option<NeededSpace> {
     let changes = result.as_ref().ok();
     let mut needed = NeededSpace {
@@ -533,7 +520,6 @@ fn needed_space(
             ),
         messages_len: changes.map_or(0, |changes| changes.messages_len),
         client: None,
-        overflows_early: !is_mixed,
     };
 
     match source {

@@ -31,8 +31,6 @@ pub(super) struct NeededSpace {
     pub(super) messages_len: usize,
     /// Client whose session the turn changes.
     pub(super) client: Option<u64>,
-    /// True if replies move to rows before the record is full.
-    pub(super) overflows_early: bool,
 }
 
 /// Knowledge of an entity about its rows with replies.
@@ -112,11 +110,6 @@ pub(super) fn look_up(
     Ok(true)
 }
 
-/// Returns true if a result needs the first row with replies.
-pub(super) fn would_begin(record: &EntityRecord, needed: NeededSpace) -> bool {
-    record.overflow.is_none() && needed.record_len + record.replies_len() > RECORD_LEN_MAX
-}
-
 /// Moves the oldest replies to rows. Returns false if a commit has to come first.
 pub(super) fn make_space(
     address: &EntityAddress,
@@ -125,10 +118,9 @@ pub(super) fn make_space(
 ) -> bool {
     let mut len = activation.record().replies_len();
     let fits = |len| needed.record_len + len <= RECORD_LEN_MAX;
-    let keeps_all = activation.record().overflow.is_none() && !needed.overflows_early;
     // Replies move once they have twice the length that stays, so that not each call has to move one.
     let mut keyed_len = activation.record().keyed_replies_len();
-    if fits(len) && (keeps_all || (len <= 2 * KEPT_LEN && keyed_len <= 2 * KEPT_KEYED_LEN)) {
+    if fits(len) && len <= 2 * KEPT_LEN && keyed_len <= 2 * KEPT_KEYED_LEN {
         return activation.record().overflow.is_none() || fits_commit(activation, needed, len);
     }
 

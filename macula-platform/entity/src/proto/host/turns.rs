@@ -558,9 +558,7 @@ impl ShardHost {
         let call = source.call();
 
         // A followed request must change nothing, not even the place of entries.
-        let may_add_rows = !is_volatile
-            && call.is_none_or(|call| call.attempt.follower.is_none())
-            && self.mixed_kinds.allows_extended(address.kind());
+        let may_add_rows = !is_volatile && call.is_none_or(|call| call.attempt.follower.is_none());
         let free_collections = if may_add_rows { activation.record().rows.free_count() } else { 0 };
 
         let mut origin = None;

@@ -9,7 +9,7 @@ use crate::proto::deploy::target_version;
 use crate::proto::offer::OwnOffer;
 
 /// Returns the target after each step. `+a1` starts host 1 with version `a`, `-a1` removes its key, and `=a1` gives it a
-/// new lease. Version `o` is a release whose offers have no start.
+/// new lease.
 fn targets(steps: &str) -> String {
     let (mut table, mut offers) = (KindTable::default(), BTreeMap::new());
     let targets = steps.split(' ').zip(1..).map(|(step, revision)| {
@@ -25,12 +25,8 @@ fn targets(steps: &str) -> String {
             own.set_condition(false, None);
             own.observe_starts(host, &table, revision - 1);
             let found = table.hosts.get(&host);
-            if !found.is_some_and(|found| own.matches(&found.offer, &table)) {
-                let (joined, mut offer) =
-                    (found.map_or(revision, |found| found.joined), own.value.clone());
-                offer.start.take_if(|_| offer.version == "o");
-                table.hosts.insert(host, HostEntry { offer, lease: joined, joined });
-            }
+            let joined = found.map_or(revision, |found| found.joined);
+            table.hosts.insert(host, HostEntry { offer: own.value.clone(), lease: joined, joined });
         }
         target_version(&table).unwrap().to_owned()
     });
@@ -57,10 +53,4 @@ fn restart_or_new_lease_of_a_host_keeps_the_target() {
     assert_eq!(targets("+a1 +b2 +a3 -a3 +a3"), "abaaa");
     assert_eq!(targets("+a1 +b2 -a1 =a1 =b2 =a1"), "abbbbb");
     assert_eq!(targets("+a1 +b2 +b3 +a4 -b3 +b3 =b2"), "abbaaaa");
-}
-
-#[test]
-fn hosts_plan_as_a_release_without_starts_while_one_of_its_hosts_is_there() {
-    assert_eq!(targets("+o1 +b2 +b3 +o4 -o1"), "obbbo");
-    assert_eq!(targets("+o1 +a2 +b3 +a4 -o1"), "oabba");
 }

@@ -119,8 +119,8 @@ impl HostMesh {
         let (nodes, mut store): (BTreeMap<_, _>, _) =
             ((0..).zip(ids).collect(), ModelStore::default());
         store.write(ROW_STORE.into(), Some(Bytes::new()), None);
-        let offer =
-            HostOffer { version: "a".into(), start: Some(<_>::default()), ..<_>::default() };
+        let mut offer = HostOffer::of_this_release();
+        offer.version = "a".into();
         for (lease, node) in nodes.range(..hosts) {
             store.write(host_key(KIND, *node), wire::encode(&offer).ok(), Some(*lease));
         }

@@ -1,5 +1,6 @@
 //! Lease, offer and claims of the first host of a table.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,7 +18,7 @@ use super::plans::table;
 use crate::Config;
 use crate::address::ShardId;
 use crate::placement::table::{
-    COPY_KEY, HostOffer, PlacementTable, ShardClaim, host_key, shard_key,
+    COPY_KEY, HostOffer, PlacementTable, ShardClaim, VersionStart, host_key, shard_key,
 };
 use crate::proto::placement::{Input, LeaseRenewal, Output, ShardOrder, ShardPlacement};
 use crate::wire::StoreMarker;
@@ -30,12 +31,16 @@ fn shard(number: u8) -> ShardId {
 }
 
 /// Driver whose steps return orders and outputs as a short text, such as `open 0..64, hold drain`.
+///
+/// The tables of the tests cannot know the start that the host computes. So the driver writes that start without an output.
 struct PlacementDriver {
     placement: ShardPlacement,
     now: Instant,
     table: PlacementTable,
     /// Conditions of the last transaction.
     conditions: Vec<TxnCondition>,
+    /// Start in the last offer of each kind.
+    starts: BTreeMap<Arc<str>, VersionStart>,
 }
 
 impl PlacementDriver {
@@ -44,7 +49,13 @@ impl PlacementDriver {
         let placement = ShardPlacement::new(node(1), "old".to_owned(), Config::default());
         let marker = Some((StoreMarker::default(), MARKER));
         let table = PlacementTable { marker, ..PlacementTable::default() };
-        let mut driver = Self { placement, now: TokioClock.now(), table, conditions: Vec::new() };
+        let mut driver = Self {
+            placement,
+            now: TokioClock.now(),
+            table,
+            conditions: Vec::new(),
+            starts: BTreeMap::new(),
+        };
         driver.handle(Input::Kind { kind: KIND.into(), is_hosted: true });
         assert_eq!(driver.set_hosts(hosts), "check store, grant");
         driver
@@ -79,9 +90,36 @@ impl PlacementDriver {
 
     /// Ends the transaction in flight, and delivers the table with a new revision.
     fn publish(&mut self) -> String {
+        self.deliver_table();
+        self.outputs()
+    }
+
+    fn deliver_table(&mut self) {
+        for (kind, start) in &self.starts {
+            let own = self.table.kinds.get_mut(kind).and_then(|kind| kind.hosts.get_mut(&node(1)));
+            if let Some(own) = own {
+                own.offer.start = *start;
+            }
+        }
+
         self.placement.handle(self.now, Input::TxnDone);
         self.table.revision += 1;
-        self.handle(Input::Table(Arc::new(self.table.clone())))
+        self.placement.handle(self.now, Input::Table(Arc::new(self.table.clone())));
+    }
+
+    /// Notes the start in an offer. Returns true if the transaction changes nothing else.
+    fn note_start(&mut self, txn: &Txn) -> bool {
+        let [TxnOp::Put { key, value, .. }] = &txn.then[..] else { return false };
+        let mut kinds = self.table.kinds.iter();
+        let Some((kind, table)) = kinds.find(|(kind, _)| host_key(kind, node(1)) == key) else {
+            return false;
+        };
+
+        let mut offer: HostOffer = wire::decode(value).unwrap();
+        self.starts.insert(Arc::clone(kind), offer.start);
+        let Some(found) = table.hosts.get(&node(1)) else { return false };
+        offer.start = found.offer.start;
+        offer == found.offer
     }
 
     fn handle(&mut self, input: Input) -> String {
@@ -117,6 +155,10 @@ impl PlacementDriver {
                 Output::Renew(lease) => format!("renew {lease}"),
                 Output::Joined(_) | Output::Lapsed => continue,
                 Output::Revoke(lease) | Output::RevokeLapsed(lease) => format!("revoke {lease}"),
+                Output::Txn(txn) if self.note_start(&txn) => {
+                    self.deliver_table();
+                    continue;
+                }
                 Output::Txn(Txn { conditions, then, .. }) => {
                     self.conditions = conditions;
                     describe(&then)
@@ -354,7 +396,8 @@ fn kinds_take_turns_with_their_transactions() {
     host.handle(Input::Kind { kind: "other".into(), is_hosted: true });
     let result = Ok([(KIND.into(), None), ("other".into(), None)].into());
     host.handle(Input::StoreChecked { marker: Some(MARKER), result });
-    for expected in ["claim 127..128", "claim 120..128", "claim 127..128"] {
+    // The first turn of the further kind writes its start.
+    for expected in ["claim 120..128", "claim 127..128", "claim 120..128", "claim 127..128"] {
         assert_eq!(host.publish(), expected);
     }
 }

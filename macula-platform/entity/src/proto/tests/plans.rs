@@ -2,7 +2,7 @@
 
 use macula_platform_storage::harness::node;
 
-use crate::placement::table::{HostEntry, HostOffer, KindTable, ShardClaim};
+use crate::placement::table::{HostEntry, HostOffer, KindTable, ShardClaim, VersionStart};
 use crate::proto::balance::plan;
 
 use TableHost::{Leaving, Staying, Upgraded};
@@ -26,14 +26,12 @@ pub(super) fn table(hosts: &[TableHost]) -> KindTable {
             Upgraded(count) => ("new", false, count),
         };
         let (node, lease) = (node(number), u64::from(number));
-        let offer = HostOffer {
-            version: version.to_owned(),
-            is_leaving,
-            takes_batches: true,
-            reads_extended: true,
-            keeps_notices: true,
-            ..HostOffer::default()
-        };
+        let mut offer = HostOffer::of_this_release();
+        offer.version = version.to_owned();
+        offer.is_leaving = is_leaving;
+        // The old version once had all hosts, so a later start of it is a restart.
+        let peak = if version == "old" { (hosts.len(), 1) } else { (1, lease) };
+        offer.start = VersionStart { revision: lease, hosts: 1, peak };
         table.hosts.insert(node, HostEntry { offer, lease, joined: lease });
         let claim = ShardClaim { node, lease, created: lease };
         table.claims.extend(shards.by_ref().take(count).map(|shard| (shard, claim)));
@@ -76,5 +74,20 @@ fn plan_releases_shards_of_leaving_hosts_first_and_within_move_limit() {
             expected,
             "{hosts:?}"
         );
+    }
+}
+
+#[test]
+fn plan_beside_an_outdated_host_moves_only_shards_that_are_free_or_must_leave() {
+    for (first, claims, releases) in [
+        (Staying(128), [0, 0], [0, 0]),
+        (Staying(100), [0, 28], [0, 0]),
+        (Leaving(128), [0, 0], [8, 0]),
+    ] {
+        let mut table = table(&[first, Staying(0), Staying(0)]);
+        table.outdated.insert(node(3));
+        let plans = [1, 2].map(|lease| plan(&table, lease, false, 8));
+        assert_eq!(plans.each_ref().map(|plan| plan.claim.len()), claims, "{first:?}");
+        assert_eq!(plans.map(|plan| plan.release), releases, "{first:?}");
     }
 }

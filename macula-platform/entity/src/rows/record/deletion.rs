@@ -154,8 +154,7 @@ impl EntityRecord {
             .filter(|(_, progress)| **progress == QueueErasure::Unsent)
             .find_map(|(name, _)| EntityAddress::new(QUEUE_KIND, name).ok())?;
 
-        // A queue of release 0.3.0 reads only the body, and repeats a message that it does not know for ever. So the body is a
-        // request without an effect.
+        // The name is the request. The body is a request without an effect, as in the rows that are stored already.
         let message = EntityMessage { name: ERASE_JOBS_REQUEST.to_owned(), body: encode(&"wait") };
         let (stamp, value) = self.next_message(message, now_ms);
 

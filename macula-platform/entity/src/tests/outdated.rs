@@ -1,0 +1,186 @@
+//! Hosts and callers of releases before the previous one.
+
+use std::collections::BTreeSet;
+
+use macula_core::settings::secs;
+use macula_core::wire;
+use macula_platform_raft::harness::until;
+use macula_platform_storage::harness::node;
+use macula_platform_store::kv::command::LeaseId;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::account::{AccountOp, KIND, address, call};
+use super::cluster::{AccountCluster, CALLER};
+use super::shelf::{ShelfOp, run_ops};
+use crate::harness::SimulatedCluster;
+use crate::placement::table::{VersionStart, host_key, shard_key};
+use crate::{EntityRepair, EntityRuntimeInternals as _, Error, HostObstacle, QUEUE_KIND};
+
+/// Number of the node whose keys stand for an outdated host.
+const OUTDATED: u8 = 99;
+
+/// Offer as release 0.3.0 writes it. That of release 0.2.0 ends after `is_leaving`.
+#[derive(Serialize)]
+struct OutdatedOffer {
+    version: &'static str,
+    is_leaving: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    start: Option<VersionStart>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    takes_batches: Option<bool>,
+}
+
+const OFFER_OF_0_2: OutdatedOffer =
+    OutdatedOffer { version: "old", is_leaving: false, start: None, takes_batches: None };
+
+const OFFER_OF_0_3: OutdatedOffer = OutdatedOffer {
+    start: Some(VersionStart { revision: 1 << 40, hosts: 1, peak: (1, 1 << 40) }),
+    takes_batches: Some(true),
+    ..OFFER_OF_0_2
+};
+
+impl<P> SimulatedCluster<P> {
+    /// Writes the offer of an outdated host, and returns its lease. That lasts for a minute.
+    async fn add_offer(&self, kind: &str, offer: &OutdatedOffer) -> LeaseId {
+        let kv = &self.caller.0.parts.kv;
+        let lease = kv.grant(secs(60)).await.unwrap().lease;
+        let key = host_key(kind, node(OUTDATED));
+        kv.put(key, wire::encode(offer).unwrap()).lease(lease).await.unwrap();
+        lease
+    }
+
+    /// As [`add_offer`](Self::add_offer), and waits until all hosts know the offer.
+    pub(super) async fn add_outdated_host(&self, kind: &str) -> LeaseId {
+        let lease = self.add_offer(kind, &OFFER_OF_0_3).await;
+        until(|| self.hosts.values().all(|host| host.runtime.outdated_host().is_some())).await;
+        lease
+    }
+}
+
+#[track_caller]
+fn assert_names_host(text: &impl ToString) {
+    let text = text.to_string();
+    let names_both = text.contains(&node(OUTDATED).short().to_string()) && text.contains("0.4.0");
+    assert!(names_both, "{text}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_takes_no_shards_until_the_lease_of_an_outdated_host_has_ended() {
+    for (kind, offer) in [(KIND, OFFER_OF_0_2), (KIND, OFFER_OF_0_3), (QUEUE_KIND, OFFER_OF_0_3)] {
+        let mut cluster = AccountCluster::of(0).await;
+        cluster.add_offer(kind, &offer).await;
+        let number = cluster.add_host().await;
+        let host = &cluster.hosts[&number].runtime;
+
+        // The call fails only at its time limit, which is long after the delay of free shards.
+        assert_names_host(&call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap_err());
+        let obstacles = host.obstacles();
+        let [HostObstacle::Outdated(obstacle)] = &obstacles[..] else { panic!("{obstacles:?}") };
+        assert_names_host(obstacle);
+        let table = host.read_table().await.unwrap();
+        assert!(table.kinds[KIND].claims.is_empty());
+        assert!(table.kinds[KIND].hosts[&node(number)].offer.is_leaving);
+
+        sleep(secs(50)).await;
+        until(|| host.obstacles().is_empty()).await;
+        assert_eq!(call(&cluster.caller, "a", AccountOp::Append(2)).await, Ok((1, Some(2))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_is_not_sent_to_an_outdated_owner() {
+    let cluster = AccountCluster::of(0).await;
+    let lease = cluster.add_outdated_host(KIND).await;
+    let key = shard_key(address("a").shard());
+    cluster.caller.0.parts.kv.put(key, node(OUTDATED).to_string()).lease(lease).await.unwrap();
+
+    let error = call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
+    assert_names_host(&error);
+}
+
+#[tokio::test(start_paused = true)]
+async fn working_hosts_leave_no_shard_to_an_outdated_host_that_joins_later() {
+    let mut cluster = AccountCluster::of(2).await;
+    call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
+    sleep(secs(5)).await;
+    let claims = async |cluster: &AccountCluster| {
+        cluster.caller.read_table().await.unwrap().kinds.remove(KIND).unwrap().claims
+    };
+    let before = claims(&cluster).await;
+
+    cluster.add_outdated_host(KIND).await;
+    sleep(secs(5)).await;
+    assert_eq!(claims(&cluster).await, before);
+    let survivor = cluster.hosts[&11].runtime.clone();
+    assert_eq!(survivor.obstacles(), []);
+    assert_names_host(&survivor.outdated_host().unwrap());
+
+    cluster.kill(12);
+    sleep(secs(10)).await;
+    let after = claims(&cluster).await;
+    let owners: BTreeSet<_> = after.values().map(|claim| claim.node).collect();
+    assert_eq!((after.len(), owners), (128, [node(11)].into()));
+    assert_eq!(call(&cluster.caller, "a", AccountOp::Append(2)).await, Ok((2, Some(2))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletions_and_copies_are_refused_beside_an_outdated_host() {
+    let mut cluster = AccountCluster::of(1).await;
+    call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
+    cluster.add_outdated_host(QUEUE_KIND).await;
+
+    let caller = cluster.caller.clone();
+    let erase = async || caller.repair(&address("a"), EntityRepair::Erase).await.unwrap_err();
+    let mut errors = vec![
+        run_ops(&caller, address("shelf"), 0, &[ShelfOp::Delete]).await.unwrap_err(),
+        caller.copy_to("kv", true).await.unwrap_err(),
+        erase().await,
+    ];
+    cluster.stop(11).await;
+    errors.push(erase().await);
+
+    for error in errors {
+        assert!(matches!(error, Error::Conflict(_)), "{error:?}");
+        assert_names_host(&error);
+    }
+    assert_eq!(cluster.stored("a").await.log, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn owner_serves_only_callers_from_the_previous_release_on() {
+    let cluster = AccountCluster::of(1).await;
+    let append_as = async |release: &str| {
+        cluster.rates.lock().releases.insert(node(CALLER), release.into());
+        call(&cluster.caller, "a", AccountOp::Append(1)).await
+    };
+
+    for release in ["0.1.0", "0.3.9"] {
+        let Err(Error::Unavailable(text)) = append_as(release).await else { panic!("{release}") };
+        assert!(text.contains(release) && text.contains("upgrade it to 0.4.0"), "{text}");
+    }
+    let served = ["0.4.0", "0.5.0-rc.1", "0.10.0", "1.0.0"];
+    for release in served {
+        append_as(release).await.unwrap();
+    }
+    assert_eq!(cluster.stored("a").await.log.len(), served.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn offer_has_all_that_the_previous_release_looks_for() {
+    #[derive(Deserialize)]
+    struct PreviousOffer {
+        start: Option<VersionStart>,
+        process: Option<u64>,
+        takes_batches: bool,
+        reads_extended: bool,
+        keeps_notices: bool,
+    }
+
+    let cluster = AccountCluster::of(1).await;
+    let item = cluster.caller.0.parts.kv.get(host_key(KIND, node(11))).await.unwrap().unwrap();
+    let offer: PreviousOffer = wire::decode(&item.value).unwrap();
+    assert!(offer.start.is_some() && offer.process.is_some());
+    assert!(offer.takes_batches && offer.reads_extended && offer.keeps_notices);
+}

@@ -1,9 +1,11 @@
 //! Rolling upgrade of the voters, and the features that begin with it.
 //!
-//! `MACULA_OLD=FILE cargo test -p macula --test processes upgrade` needs the command of an earlier release.
+//! `MACULA_OLD=FILE cargo test -p macula --test processes upgrade` needs the command of the previous release. The tests with
+//! `MACULA_OLDER` need that of release 0.3.0.
 
 mod collections;
 mod jobs;
+mod outdated;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -111,7 +113,8 @@ impl MixedCluster<'_> {
         self.await_writes();
     }
 
-    fn upgrade(&mut self) {
+    /// `large_commits` is the state of that feature beside an old voter.
+    fn upgrade(&mut self, large_commits: &str) {
         // An old leader sends a snapshot to a new voter, and a new leader to an old one.
         self.transfer(0);
         self.replace(2, false);
@@ -119,7 +122,7 @@ impl MixedCluster<'_> {
         self.replace(1, true);
         // The new leader fails, and only old voters remain.
         self.replace(2, false);
-        until_features(self.folders, "client", &["waiting"; 2]);
+        until_features(self.folders, "client", &["waiting", large_commits]);
         self.replace(1, false);
         // The old leader fails, and only new voters remain.
         self.transfer(0);
@@ -157,9 +160,20 @@ impl Drop for SetOnDrop<'_> {
 #[needs(MACULA_OLD)]
 #[test]
 fn voters_are_upgraded_one_after_the_other_under_load() {
-    let (folders, written, is_over) =
-        (Folders::new("upgrade"), AtomicU64::new(0), AtomicBool::new(false));
     let old = std::env::var("MACULA_OLD").expect("MACULA_OLD is not set");
+    upgrade_voters_under_load("upgrade", old, "active");
+}
+
+#[needs(MACULA_OLDER)]
+#[test]
+fn voters_skip_a_release_under_load() {
+    let older = std::env::var("MACULA_OLDER").expect("MACULA_OLDER is not set");
+    upgrade_voters_under_load("upgrade-older", older, "waiting");
+}
+
+fn upgrade_voters_under_load(name: &str, old: String, large_commits: &str) {
+    let (folders, written, is_over) =
+        (Folders::new(name), AtomicU64::new(0), AtomicBool::new(false));
     let ids = VOTERS.map(|name| {
         let (folder, first) = (folders.at(name), folders.at("a"));
         let mut init = Command::new(&old);
@@ -206,7 +220,7 @@ fn voters_are_upgraded_one_after_the_other_under_load() {
             SetOnDrop(&is_over),
             [0, 1, 2, 3, 4, 5].map(|writer| scope.spawn(move || write(writer))),
         );
-        cluster.upgrade();
+        cluster.upgrade(large_commits);
         drop(end);
         writers.map(|writer| writer.join().unwrap()).concat()
     });

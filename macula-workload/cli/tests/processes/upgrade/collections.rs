@@ -1,4 +1,4 @@
-//! Hosts of an earlier release share a kind with hosts whose state has a log, through a deploy and a rollback.
+//! Hosts of the previous release share a kind with hosts whose state has a log, through a deploy and a rollback.
 
 use std::process::Command;
 
@@ -53,14 +53,55 @@ enum DeployedHost {
 }
 
 /// Voters that are also hosts, and a client of this release.
-struct MixedHosts {
+pub(super) struct MixedHosts {
     hosts: [Option<DeployedHost>; 3],
-    folders: Folders,
+    client: Option<Running>,
+    pub(super) folders: Folders,
     old: String,
     writes: u64,
 }
 
 impl MixedHosts {
+    /// Starts hosts with the command of an old release, and waits until they are ready.
+    pub(super) fn start(name: &str, old: String) -> Self {
+        let folders = Folders::new(name);
+        let mut cluster = Self { hosts: [None, None, None], client: None, folders, old, writes: 0 };
+        let first = cluster.folders.at("a");
+        cluster.init("a", &[]);
+        for voter in ["b", "c"] {
+            cluster.init(voter, &["--join", &first, "--voter"]);
+        }
+        cluster.init("client", &["--join", &first]);
+
+        (0..3).for_each(|index| cluster.start_old(index));
+        cluster.client = Some(Running::start_with(&cluster.folders, "client", String::new(), &[]));
+        cluster.until_ready();
+        cluster
+    }
+
+    fn init(&self, name: &str, flags: &[&str]) {
+        let mut init = Command::new(&self.old);
+        init.args(["init", &self.folders.at(name)]).args(flags);
+        assert!(init.output().unwrap().status.success());
+    }
+
+    fn run_old(&self, name: &str) -> Running {
+        let mut command = Command::new(&self.old);
+        command.args(["run", "--host-bench-entities", "--config", &self.folders.at(name)]);
+        Running::run(command, String::new())
+    }
+
+    /// Starts a further old host, which is no voter.
+    pub(super) fn add_old_host(&self, name: &str) -> Running {
+        self.init(name, &["--join", &self.folders.at("a")]);
+        self.run_old(name)
+    }
+
+    pub(super) fn stop_all(mut self) {
+        self.client.take().unwrap().stop();
+        (0..3).for_each(|index| self.stop(index));
+    }
+
     fn stop(&mut self, index: usize) {
         match self.hosts[index].take() {
             Some(DeployedHost::Old(process)) => process.stop(),
@@ -73,12 +114,10 @@ impl MixedHosts {
 
     fn start_old(&mut self, index: usize) {
         self.stop(index);
-        let mut command = Command::new(&self.old);
-        command.args(["run", "--host-bench-entities", "--config", &self.folders.at(VOTERS[index])]);
-        self.hosts[index] = Some(DeployedHost::Old(Running::run(command, String::new())));
+        self.hosts[index] = Some(DeployedHost::Old(self.run_old(VOTERS[index])));
     }
 
-    fn start_new(&mut self, index: usize) {
+    pub(super) fn start_new(&mut self, index: usize) {
         self.stop(index);
         let runtime = Runtime::new().unwrap();
         let node = runtime.block_on(Node::open(self.folders.at(VOTERS[index]))).unwrap();
@@ -87,19 +126,22 @@ impl MixedHosts {
         self.hosts[index] = Some(DeployedHost::New(node, runtime));
     }
 
-    fn write(&self, id: &str) -> std::process::Output {
-        let call = ["entity", "call", "hot", id, "Work", "\"Write\"", "--within", "50s"];
-        run(&self.folders, "client", &call)
-    }
-
-    /// Writes to each counter, once all hosts are ready.
-    fn write_all(&mut self) {
+    pub(super) fn until_ready(&self) {
         for voter in VOTERS {
             until_done(&self.folders, voter, &["status"]);
         }
+    }
+
+    pub(super) fn write(&self, through: &str, id: &str, timeout: &str) -> std::process::Output {
+        let call = ["entity", "call", "hot", id, "Work", "\"Write\"", "--within", timeout];
+        run(&self.folders, through, &call)
+    }
+
+    /// Writes to each counter, and checks that it has all earlier writes.
+    pub(super) fn write_all(&mut self, through: &str) {
         self.writes += 1;
         for id in ids() {
-            let reply = self.write(&id);
+            let reply = self.write(through, &id, "50s");
             assert_eq!(
                 text(&reply.stdout).trim(),
                 self.writes.to_string(),
@@ -110,7 +152,7 @@ impl MixedHosts {
     }
 
     /// Returns the log of each counter: its entries, or with `--references` its stored form.
-    fn logs(&self, flags: &[&str]) -> Vec<serde_json::Value> {
+    pub(super) fn logs(&self, flags: &[&str]) -> Vec<serde_json::Value> {
         let export = |id: String| {
             let words = [&["entity", "export", "hot", &id], flags].concat();
             let state = until_done(&self.folders, "client", &words);
@@ -126,50 +168,37 @@ fn ids() -> impl Iterator<Item = String> {
 
 #[needs(MACULA_OLD)]
 #[test]
-fn deploy_can_be_rolled_back_until_the_last_old_host_has_left() {
+fn logs_outlast_a_deploy_a_rollback_and_another_deploy() {
     let old = std::env::var("MACULA_OLD").expect("MACULA_OLD is not set");
-    let folders = Folders::new("collections-old-hosts");
-    let join = ["--join", &folders.at("a"), "--voter"];
-    for (name, flags) in [("a", &[][..]), ("b", &join), ("c", &join), ("client", &join[..2])] {
-        let init = Command::new(&old).args(["init", &folders.at(name)]).args(flags).output();
-        assert!(init.unwrap().status.success());
-    }
-    let mut cluster = MixedHosts { hosts: [None, None, None], folders, old, writes: 0 };
-    (0..3).for_each(|index| cluster.start_old(index));
-    let client = Running::start_with(&cluster.folders, "client", String::new(), &[]);
-    cluster.write_all();
+    let mut cluster = MixedHosts::start("collections-old-hosts", old);
+    cluster.write_all("client");
 
-    // Beside an old host, entries stay in the state. That host keeps them as an unknown field.
-    for index in 0..2 {
+    // Callers of both releases reach owners of both.
+    for index in 0..3 {
         cluster.start_new(index);
-        cluster.write_all();
+        cluster.until_ready();
+        cluster.write_all("c");
     }
-    let logs = cluster.logs(&["--references"]);
-    assert!(logs.iter().any(|log| log.is_array()) && !logs.iter().any(|log| log.is_string()));
-    for (index, voter) in VOTERS.iter().enumerate().take(2) {
+    assert!(cluster.logs(&["--references"]).iter().all(|log| log.is_string()));
+
+    // The old program keeps the log as an unknown field.
+    for index in 0..3 {
         cluster.start_old(index);
-        until_done(&cluster.folders, voter, &["status"]);
+        cluster.until_ready();
     }
-    cluster.write_all();
+    let mut logs = cluster.logs(&[]);
+    assert!(logs.iter().all(|log| log.as_array().unwrap().ends_with(&[cluster.writes.into()])));
+    cluster.write_all("client");
     assert_eq!(cluster.logs(&[]), logs);
 
     for index in 0..3 {
         cluster.start_new(index);
-        cluster.write_all();
+        cluster.until_ready();
     }
-    cluster.write_all();
-    assert!(cluster.logs(&["--references"]).iter().all(|log| log.is_string()));
-    let logs = cluster.logs(&[]);
-    until_done(&cluster.folders, "a", &["raft", "purge"]);
-
-    // Now old hosts refuse the entities, and keep them. As voters, they still open the files.
-    (0..3).for_each(|index| cluster.start_old(index));
-    let refusal = text(&cluster.write("0").stderr);
-    assert!(refusal.contains("cannot be decoded, and is kept"), "{refusal}");
+    cluster.write_all("client");
+    for log in &mut logs {
+        log.as_array_mut().unwrap().push(cluster.writes.into());
+    }
     assert_eq!(cluster.logs(&[]), logs);
-
-    (0..3).for_each(|index| cluster.start_new(index));
-    cluster.write_all();
-    client.stop();
-    (0..3).for_each(|index| cluster.stop(index));
+    cluster.stop_all();
 }

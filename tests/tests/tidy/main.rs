@@ -7,6 +7,7 @@ mod documents;
 mod names;
 mod packaging;
 mod platforms;
+mod releases;
 mod teaching;
 mod threats;
 

@@ -1,65 +1,83 @@
 //! The attribute [`macro@needs`], for tests that cannot run on every machine.
 //!
-//! The test harness cannot skip a test that has begun, so the attribute decides when the test is compiled.
+//! A test looks for its tools when it runs, so installing one needs no new build. Rust's test harness cannot ignore a test that
+//! has begun. So a skipped test counts as passed, and prints a line with the reason.
 
+use std::io::Write as _;
 use std::process::Command;
 
-use proc_macro::TokenStream;
+pub use test_needs_attribute::needs;
 
-/// Variable whose value `required` makes a test run, and so fail, on a machine that lacks its needs.
+/// Argument for a test that runs itself again, perhaps as another user or with fewer variables. That run checks no needs,
+/// because its parent would take a skip for a success. The harness sees a filter that matches no test.
+pub const CHECKED: &str = "needs-are-checked";
+
+/// Variable whose value `required` makes a test fail on a machine that lacks its tools.
 const TOOLS: &str = "MACULA_TOOLS";
 
-/// Need of a test that takes long. It is never met, so that one build serves both tiers.
-const SLOW_TIER: &str = "slow_tier";
-
-/// Need that no script installs, because the registries of CI lack it.
+/// Need that no script installs, because Debian has no package of it.
 const CITUS: &str = "citus";
 
-/// Marks a test as ignored, with the reason, if one of its needs is missing. Write the attribute above `#[test]`.
-///
-/// | need | meaning |
-/// |---|---|
-/// | `slow_tier` | the argument `--include-ignored`, even with `MACULA_TOOLS=required` |
-/// | `namespaces` | `unshare`, `ip`, and namespaces of users, networks and mounts |
-/// | `ipv6` | the address `::1` in such a namespace |
-/// | `root` | the tests run as root |
-/// | `postgres` | the programs of a PostgreSQL server |
-/// | `citus` | the extension Citus for that server, even with `MACULA_TOOLS=required` |
-/// | `disk` | Linux, and a checkout that is not only in memory |
-/// | `procfs` | the memory of processes and the CPU time of threads under `/proc` |
-/// | `MACULA_…` | this variable of the environment, even with `MACULA_TOOLS=required` |
-/// | another name | this program |
-#[proc_macro_attribute]
-pub fn needs(list: TokenStream, test: TokenStream) -> TokenStream {
-    let are_required = std::env::var(TOOLS).is_ok_and(|tools| tools == "required");
-    prefix(&list.to_string(), are_required)
-        .parse::<TokenStream>()
-        .into_iter()
-        .chain([test])
-        .collect()
+/// Beginning of the needs that are variables of the environment.
+const VARIABLE_PREFIX: &str = "MACULA_";
+
+/// Result of a test function that was skipped.
+#[doc(hidden)]
+pub trait Skipped {
+    fn skipped() -> Self;
 }
 
-/// Returns the code that precedes a test with these needs.
-fn prefix(list: &str, are_required: bool) -> String {
-    let (variables, tools): (Vec<_>, Vec<_>) =
-        list.split(',').map(str::trim).partition(|need| need.starts_with("MACULA_"));
-    // Cargo compiles the test again after a change of a variable that its code reads.
-    let read = |variable| format!("const _: Option<&str> = option_env!({variable:?});");
-    let reads: String = variables.iter().chain([&TOOLS]).map(read).collect();
-    let unset = variables.into_iter().filter(|variable| std::env::var_os(variable).is_none());
-    let absent = tools.into_iter().filter(|tool| match *tool {
-        SLOW_TIER => true,
-        CITUS => !is_available(tool),
-        _ => !are_required && !is_available(tool),
-    });
-    match unset.chain(absent).collect::<Vec<_>>().join(", ").as_str() {
-        "" => reads,
-        missing => format!("{reads} #[ignore = \"needs {missing}\"]"),
+impl Skipped for () {
+    fn skipped() {}
+}
+
+impl<E> Skipped for Result<(), E> {
+    fn skipped() -> Self {
+        Ok(())
     }
 }
 
-fn is_available(tool: &str) -> bool {
-    let check = match tool {
+/// Returns true, and prints the reason, if the current test lacks one of its needs.
+///
+/// # Panics
+///
+/// If a tool is missing, and tools are required.
+#[doc(hidden)]
+#[must_use]
+pub fn is_skipped(needs: &[&str]) -> bool {
+    if std::env::args_os().any(|argument| argument == CHECKED) {
+        return false;
+    }
+
+    let are_required = std::env::var(TOOLS).is_ok_and(|tools| tools == "required");
+    let missing = missing(needs, are_required);
+    if missing.is_empty() {
+        return false;
+    }
+
+    // The harness names the thread after the test. It would capture `eprintln!`, and drop the text of a test that passes.
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or("a test");
+    let line = format!("skipped {test}: needs {}\n", missing.join(", "));
+    drop(std::io::stderr().write_all(line.as_bytes()));
+    true
+}
+
+fn missing<'a>(needs: &[&'a str], are_required: bool) -> Vec<&'a str> {
+    let missing: Vec<_> = needs.iter().copied().filter(|need| !is_available(need)).collect();
+    for need in &missing {
+        let is_optional = *need == CITUS || need.starts_with(VARIABLE_PREFIX);
+        assert!(is_optional || !are_required, "the test needs {need}, and {TOOLS} is `required`");
+    }
+    missing
+}
+
+fn is_available(need: &str) -> bool {
+    if need.starts_with(VARIABLE_PREFIX) {
+        return std::env::var_os(need).is_some();
+    }
+
+    let check = match need {
         "namespaces" => "unshare --map-root-user --net --mount ip link set lo up",
         "ipv6" => "unshare --map-root-user --net sh -c 'ip link set lo up; ip address | grep ::1'",
         "root" => "test $(id -u) = 0",
@@ -76,26 +94,21 @@ fn is_available(tool: &str) -> bool {
 
 #[cfg(all(test, unix))]
 mod tests {
-    use super::prefix;
+    use super::missing;
 
     #[test]
-    fn missing_program_ignores_a_test_unless_tools_are_required() {
-        assert!(!prefix("sh", false).contains("ignore"));
-        assert!(
-            prefix("sh, no_such_program", false).ends_with("[ignore = \"needs no_such_program\"]")
-        );
-        assert!(!prefix("sh, no_such_program", true).contains("ignore"));
+    fn only_absent_programs_are_missing() {
+        assert_eq!(missing(&["sh", "no_such_program"], false), ["no_such_program"]);
     }
 
     #[test]
-    fn slow_test_is_ignored_also_if_tools_are_required() {
-        assert!(prefix("slow_tier, sh", true).ends_with("[ignore = \"needs slow_tier\"]"));
+    #[should_panic(expected = "the test needs no_such_program")]
+    fn missing_program_fails_a_test_if_tools_are_required() {
+        missing(&["sh", "no_such_program"], true);
     }
 
     #[test]
-    fn missing_variable_always_ignores_a_test() {
-        let code = prefix("MACULA_NO_SUCH_VARIABLE", true);
-        assert!(code.ends_with("[ignore = \"needs MACULA_NO_SUCH_VARIABLE\"]"), "{code}");
-        assert!(code.contains("option_env!(\"MACULA_NO_SUCH_VARIABLE\")"), "{code}");
+    fn missing_variable_skips_a_test_also_if_tools_are_required() {
+        assert_eq!(missing(&["sh", "MACULA_NO_SUCH_VARIABLE"], true), ["MACULA_NO_SUCH_VARIABLE"]);
     }
 }

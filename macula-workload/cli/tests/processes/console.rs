@@ -16,7 +16,7 @@ use tab::{ConsoleTab, ENTER, ESCAPE, TAB};
 
 use super::{Folders, Polling, http, run, text, until};
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_asks_for_tokens_names_failures_and_outlives_its_node() {
     let folders = Folders::new("console");
@@ -73,7 +73,7 @@ fn console_asks_for_tokens_names_failures_and_outlives_its_node() {
     program.stop();
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_sorts_actors_and_stops_one_by_keyboard() {
     let folders = Folders::new("console-actors");
@@ -139,7 +139,7 @@ fn console_reads_only_one_page_of_100_000_actors() {
     program.kill();
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_finds_repairs_and_deletes_entities() {
     let folders = Folders::new("console-entities");
@@ -216,7 +216,7 @@ fn console_finds_repairs_and_deletes_entities() {
     program.stop();
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_filters_and_changes_jobs_and_shows_their_history() {
     let folders = Folders::new("console-jobs");
@@ -272,7 +272,7 @@ fn console_filters_and_changes_jobs_and_shows_their_history() {
     program.stop();
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_asks_with_current_counts_on_an_outdated_page() {
     let folders = Folders::new("console-counts");
@@ -308,7 +308,7 @@ fn console_asks_with_current_counts_on_an_outdated_page() {
     program.stop();
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_opens_no_question_of_a_page_that_the_operator_has_left() {
     let folders = Folders::new("console-left");
@@ -329,7 +329,7 @@ fn console_opens_no_question_of_a_page_that_the_operator_has_left() {
     program.stop();
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_shows_users_of_the_gateway_and_fits_a_phone() {
     let folders = Folders::new("console-gateway");

@@ -203,7 +203,6 @@ fn run_reports_thread_limit_without_panic() {
     assert_eq!(unclear, None);
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn init_and_run_refuse_path_that_is_not_utf8() {
     use std::ffi::OsStr;
@@ -226,7 +225,6 @@ fn init_and_run_refuse_path_that_is_not_utf8() {
     assert_refused(&["run"]);
 }
 
-#[cfg(target_os = "linux")]
 #[test]
 fn json_output_does_not_panic_at_path_that_is_not_utf8() {
     let folders = Folders::new("environment-utf8-json");

@@ -47,6 +47,7 @@ pub(crate) fn this_test() -> Command {
         std::thread::current().name().unwrap(),
         "--include-ignored",
         "--nocapture",
+        test_needs::CHECKED,
     ]);
     command
 }
@@ -329,10 +330,10 @@ pub(crate) fn coverage_variable() -> Option<(&'static str, std::ffi::OsString)> 
     std::env::var_os(NAME).map(|pattern| (NAME, pattern))
 }
 
-/// Returns a free address on loopback. On Linux it has a host of its own, so that no other socket takes it during a restart.
+/// Returns a free address on loopback. It has a host of its own, so that no other socket takes it during a restart.
 pub(crate) fn free_address() -> String {
     static HOSTS: AtomicUsize = AtomicUsize::new(100);
-    let host = if cfg!(target_os = "linux") { HOSTS.fetch_add(1, Ordering::Relaxed) } else { 1 };
+    let host = HOSTS.fetch_add(1, Ordering::Relaxed);
     let listener = TcpListener::bind(format!("127.0.0.{host}:0")).unwrap();
     listener.local_addr().unwrap().to_string()
 }

@@ -1,7 +1,5 @@
 //! A cluster that is operated by `examples/services/kubernetes.yaml`, while clients write.
 
-#![cfg(target_os = "linux")]
-
 mod pods;
 mod update;
 

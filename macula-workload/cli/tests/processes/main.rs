@@ -1,5 +1,7 @@
 //! Nodes in processes of their own, created and started as a user does.
 
+// The tests start and signal their processes with the tools of Linux.
+#![cfg(target_os = "linux")]
 #![expect(
     clippy::unwrap_used,
     clippy::panic,
@@ -67,7 +69,6 @@ mod shop;
 mod soak;
 mod supervision;
 mod support;
-#[cfg(target_os = "linux")]
 mod threads;
 mod tokens;
 mod topics;

@@ -64,7 +64,7 @@ fn web_project_has_schema_of_its_call_and_view() {
     }
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn web_project_shows_notes_of_other_guests_live() {
     let (folders, runtime) = (Folders::new("new-page"), tokio::runtime::Runtime::new().unwrap());

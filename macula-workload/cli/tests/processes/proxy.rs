@@ -85,7 +85,7 @@ fn requests_and_watches_pass_nginx_under_public_name_and_prefix() {
     assert_eq!(document["servers"][1]["url"], "https://ops.example/named");
 }
 
-#[needs(nginx, chromedriver)]
+#[needs(slow_tier, nginx, chromedriver)]
 #[test]
 fn console_shows_events_and_acts_below_a_prefix() {
     let folders = Folders::new("proxy-console");

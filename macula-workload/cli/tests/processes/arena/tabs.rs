@@ -188,7 +188,7 @@ fn arena_tabs_lose_no_move_and_see_no_other_hand_through_kills_and_deploy() {
     assert_eq!(errors, Vec::<String>::new());
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn arena_is_played_in_two_tabs_and_shown_in_the_console() {
     let (folders, frontends) = (arena_folders("arena-browser"), LoadBalancer::default());

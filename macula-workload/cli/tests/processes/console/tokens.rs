@@ -7,7 +7,7 @@ use super::program::ConsoleProgram;
 use super::tab::ConsoleTab;
 use crate::Folders;
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_keeps_token_of_its_address_at_a_click_before_its_scripts_have_loaded() {
     let folders = Folders::new("console-early-click");
@@ -29,7 +29,7 @@ fn console_keeps_token_of_its_address_at_a_click_before_its_scripts_have_loaded(
     program.stop();
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_takes_token_from_a_new_address_while_it_asks_for_one() {
     let folders = Folders::new("console-pasted");
@@ -45,7 +45,7 @@ fn console_takes_token_from_a_new_address_while_it_asks_for_one() {
     program.stop();
 }
 
-#[needs(chromedriver)]
+#[needs(slow_tier, chromedriver)]
 #[test]
 fn console_repeats_read_with_new_token_after_late_denial_of_the_replaced_one() {
     let folders = Folders::new("console-late-denial");

@@ -3,12 +3,14 @@
 mod citus;
 mod pooler;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::Stdio;
 
 use macula_core::os::{PRIVATE_MODE, set_mode};
+use parking_lot::Mutex;
 
 pub use self::citus::CitusCluster;
 pub use self::pooler::PostgresPooler;
@@ -25,8 +27,17 @@ pub struct PostgresServer {
     port: u16,
 }
 
+/// Returns a free port that no other server of this process has got.
+///
+/// A server binds its port only after `initdb`, and frees it in a crash. Meanwhile, the system may offer the port again.
 fn free_port() -> io::Result<u16> {
-    Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?.port())
+    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    loop {
+        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        if GIVEN.lock().insert(port) {
+            return Ok(port);
+        }
+    }
 }
 
 impl PostgresServer {
@@ -195,5 +206,16 @@ impl Drop for PostgresServer {
     fn drop(&mut self) {
         drop(self.crash());
         drop(std::fs::remove_dir_all(&self.folder));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BTreeSet, free_port};
+
+    #[test]
+    fn no_port_is_given_to_two_servers() {
+        let ports: BTreeSet<_> = (0..1_000).map(|_| free_port().unwrap()).collect();
+        assert_eq!(ports.len(), 1_000);
     }
 }

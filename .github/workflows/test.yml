@@ -33,6 +33,8 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
+          # `.ci/upgrades` builds the previous release.
+          fetch-depth: 0
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: .ci/run

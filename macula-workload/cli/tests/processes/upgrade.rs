@@ -6,6 +6,8 @@
 mod collections;
 mod jobs;
 mod outdated;
+mod program;
+mod rolling;
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -15,6 +15,7 @@ use macula_workload::{Node, User, entity};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use test_needs::needs;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -203,6 +204,7 @@ impl Drop for Visitor {
     }
 }
 
+#[needs(slow_tier)]
 #[test]
 fn entity_learns_of_the_first_and_the_last_connection_at_any_gateway() -> test::Result {
     run(3, 1, async |hall| {
@@ -233,6 +235,7 @@ fn entity_learns_of_the_first_and_the_last_connection_at_any_gateway() -> test::
     })
 }
 
+#[needs(slow_tier)]
 #[test]
 fn users_of_a_dead_gateway_depart_within_15_s_unless_they_return() -> test::Result {
     // The node that dies also has a third of all entities, and in one case leads the voters.
@@ -260,6 +263,7 @@ fn users_of_a_dead_gateway_depart_within_15_s_unless_they_return() -> test::Resu
     })
 }
 
+#[needs(slow_tier)]
 #[test]
 fn rolling_deploy_is_no_departure() -> test::Result {
     run(3, 1, async |mut hall| {
@@ -299,6 +303,7 @@ fn users_who_return_after_an_outage_of_all_nodes_have_not_departed() -> test::Re
     })
 }
 
+#[needs(slow_tier)]
 #[test]
 fn users_of_a_gateway_that_was_cut_off_depart_and_arrive_again() -> test::Result {
     run(3, 1, async |hall| {
@@ -466,6 +471,7 @@ impl RandomVisits {
     }
 }
 
+#[needs(slow_tier)]
 #[test]
 fn notices_take_turns_under_faults_and_end_with_the_connected_users() -> test::Result {
     macula_core::sim::seeds(1).try_for_each(|seed| {

@@ -139,6 +139,9 @@ pub struct EntityTurn {
     pub rows: Option<Arc<OwnRows>>,
     /// Number of further collections that can get rows. Others keep their entries in the state.
     pub(crate) free_collections: usize,
+    /// True if a host up to release 0.4.0 has created or stored the state.
+    #[doc(hidden)]
+    pub has_earlier_state: bool,
     /// The origin of a message, if its kind [batches messages](KindPolicy::batches_messages).
     #[doc(hidden)]
     pub origin: Option<Box<InboxOrigin>>,

@@ -112,10 +112,15 @@ impl<E> KindHandlers<E> {
 
     /// Decides about a change that has matched an element of a list by its position, although it has an unknown field.
     ///
-    /// Beside another version, the field is probably in use, and a refusal ends with the deploy. Otherwise the program has
-    /// probably removed the field, and a refusal would never end.
-    fn admit_uncertain_element(&self, address: &EntityAddress, field: String) -> Result<(), Error> {
-        if !self.runtime.has_only_own_version(address.kind()) {
+    /// Such a change is refused, unless the state is from an earlier release. That release has accepted it, so its programs may
+    /// have removed the field long ago. But beside another version, the field is probably in use.
+    fn admit_uncertain_element(
+        &self,
+        address: &EntityAddress,
+        field: String,
+        has_earlier_state: bool,
+    ) -> Result<(), Error> {
+        if !has_earlier_state || !self.runtime.has_only_own_version(address.kind()) {
             return Err(unencodable(address, &StateCodecError::UncertainElement(field)));
         }
 
@@ -231,7 +236,7 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
                 wire::matching_by_position(|| with_references(|| state.take_change(overwrites)));
             let change = change.map_err(|error| unencodable(&cx.address, &error))?;
             if let Some(field) = uncertain_field {
-                kind.admit_uncertain_element(&cx.address, field)?;
+                kind.admit_uncertain_element(&cx.address, field, turn.has_earlier_state)?;
             }
             self.decoded = Some(state);
             Ok(TurnOutcome { reply, state: change, actions: cx.actions.into_inner() })

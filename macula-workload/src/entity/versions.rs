@@ -210,7 +210,7 @@ pub(super) enum StateCodecError {
     )]
     ImpureReads(String),
     #[error(
-        "an element of a changed list has data in the field {0:?} that this program does not know, and a host of another version may use it. The change does not show whether that element was edited or replaced, so nothing was stored. Try again when all hosts of the kind have one version, or give the elements a unique field `id`. If no version uses the field, drop it with `cx.overwrite_state()`"
+        "an element of a changed list has data in the field {0:?} that this program does not know. The change does not show whether that element was edited or replaced, so nothing was stored. If another version uses the field, make the change with that version, or give the elements a unique field `id`. If no version uses the field, drop it with `cx.overwrite_state()`"
     )]
     UncertainElement(String),
 }

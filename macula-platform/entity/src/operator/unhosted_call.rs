@@ -116,6 +116,7 @@ impl UnhostedCall<'_> {
             user: None,
             rows: Some(Arc::new(own)),
             free_collections: 0,
+            has_earlier_state: !record.is_strict,
             origin: None,
             further: Vec::new(),
             number: 0,

@@ -88,6 +88,11 @@ pub(crate) struct EntityRecord {
     /// Logs that repairs have replaced, for projections. A host of release 0.4.0 drops this field.
     #[serde(skip_serializing_if = "RepairedLogs::is_empty")]
     pub(crate) repaired_logs: RepairedLogs,
+    /// True if a host after release 0.4.0 has created the state. That release drops this field.
+    ///
+    /// Only an older state can rely on the rule that the unknown fields of a list's element follow its position.
+    #[serde(rename = "strict", skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_strict: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -197,6 +202,9 @@ impl EntityRecord {
         if state.is_none() {
             self.mark = None;
             self.repaired_logs = RepairedLogs::default();
+            self.is_strict = false;
+        } else if self.state.is_none() {
+            self.is_strict = true;
         }
         self.state = state;
     }

@@ -80,6 +80,20 @@ async fn host_with(node: &Node, state: Value) {
     node.entities().repair(&address(), repair).await.unwrap();
 }
 
+/// Hosts the kind, and stores the record of a state as release 0.4.0 has written it.
+async fn host_with_earlier(node: &Node, state: Value) {
+    #[derive(Serialize)]
+    struct EarlierRecord {
+        state: bytes::Bytes,
+        stamp: u64,
+    }
+
+    node.spawn_entities(Hotel::entities()).await.unwrap();
+    node.entity::<Hotel>("other").open().await.unwrap();
+    let record = EarlierRecord { state: wire::encode(&state).unwrap(), stamp: 0 };
+    node.kv().put("macula/entities/state/hotel/a", wire::encode(&record).unwrap()).await.unwrap();
+}
+
 async fn exported(node: &Node) -> Value {
     wire::decode(&node.entities().export(&address()).await.unwrap().unwrap()).unwrap()
 }
@@ -123,20 +137,30 @@ async fn overwritten_state_moves_no_unknown_field_to_rows() {
     assert!(state.contains("ada") && !state.contains("paid"), "{state}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn edit_of_an_element_with_an_unknown_field_fails_after_a_whole_rollback() {
+    let node = Node::start().await.unwrap();
+    let paid = json!([booking("ada", 1, true)]);
+    host_with(&node, json!({ "list": paid })).await;
+
+    assert_contains(node.entity::<Hotel>("a").extend_first().await.unwrap_err(), "\"paid\"");
+    assert_eq!(exported(&node).await["list"], paid);
+}
+
 #[test]
-fn edit_of_an_element_with_an_unknown_field_fails_only_beside_another_version() -> test::Result {
+fn edit_of_an_element_of_an_earlier_state_fails_only_beside_another_version() -> test::Result {
     let two_versions = LocalMesh::simulated(2)
         .voters(1)
         .config(|index, config| config.entities.version = Some(index.to_string()));
     two_versions.run(async |mesh| {
         let node = mesh.node(0);
-        host_with(&node, json!({ "list": [booking("ada", 1, true)] })).await;
+        host_with_earlier(&node, json!({ "list": [booking("ada", 1, true)] })).await;
         let hotel = node.entity::<Hotel>("a");
 
         mesh.node(1).spawn_entities(Hotel::entities()).await?;
         let refusal =
             mesh.until(async || hotel.extend_first().await.err(), Option::is_some).await?;
-        assert_contains(refusal.unwrap(), "Try again when all hosts of the kind have one version");
+        assert_contains(refusal.unwrap(), "make the change with that version");
         let nights = hotel.state().await?.list[0].nights;
 
         mesh.node(1).shutdown().await?;
@@ -150,7 +174,7 @@ fn edit_of_an_element_with_an_unknown_field_fails_only_beside_another_version() 
 fn element_that_is_matched_by_its_position_is_logged_once() {
     in_own_process(&[], async || {
         let node = Node::start().await.unwrap();
-        host_with(&node, json!({ "list": [booking("ada", 1, true)] })).await;
+        host_with_earlier(&node, json!({ "list": [booking("ada", 1, true)] })).await;
         for _ in 0..2 {
             node.entity::<Hotel>("a").extend_first().await.unwrap();
         }

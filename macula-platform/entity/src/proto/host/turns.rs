@@ -584,6 +584,7 @@ impl ShardHost {
             user: call.and_then(|call| call.attempt.user.clone()),
             rows: self.own_rows(now, address, activation),
             free_collections,
+            has_earlier_state: !is_volatile && state.is_some() && !activation.record().is_strict,
             number,
             chain: call.map(|call| call.attempt.chain.clone()).unwrap_or_default(),
             deadline: call.map(|call| call.deadline),

@@ -222,14 +222,18 @@ impl<T: Serialize + DeserializeOwned> LogContent<T> {
         (self.indices.end - self.tail.len() as u64..).zip(&self.tail)
     }
 
-    /// Returns the entries of the stored log that differ from the encodings of the decoded ones.
-    fn extended_entries_in(&self, stored: &Bytes) -> BTreeMap<u64, Bytes> {
+    /// Returns the entries of the stored log that differ from the encodings of the decoded ones; `None` for another value.
+    fn extended_entries_in(&self, stored: &Bytes) -> Option<BTreeMap<u64, Bytes>> {
         let shifted = split_shifted_log(stored).map(|(_, entries)| entries);
-        let entries = shifted.or_else(|| wire::list_elements(stored)).unwrap_or_default();
+        let entries = shifted.or_else(|| wire::list_elements(stored))?;
+        let is_entry = |bytes: &&[u8]| wire::decode::<T>(bytes).is_ok();
+        if entries.len() != self.tail.len() || !entries.iter().all(is_entry) {
+            return None;
+        }
 
         let pairs = self.tail().zip(entries);
         let extended = pairs.filter(|((_, entry), bytes)| !wire::is_all_of(entry, bytes));
-        extended.map(|((index, _), bytes)| (index, stored.slice_ref(bytes))).collect()
+        Some(extended.map(|((index, _), bytes)| (index, stored.slice_ref(bytes))).collect())
     }
 
     fn changes(&self) -> Result<CollectionChanges, Error> {
@@ -292,7 +296,7 @@ impl<T: Serialize + DeserializeOwned> Serialize for EntityLog<T> {
         if content.stored.is_none()
             && let Some(step) = stored_entries::next_step()
         {
-            let extended = step.stored.map(|stored| content.extended_entries_in(&stored));
+            let extended = step.candidates.iter().find_map(|it| content.extended_entries_in(it));
             content.extended_entries = extended.unwrap_or_default();
             return step.marker.serialize(serializer);
         }

@@ -351,22 +351,26 @@ impl<K, V> MapContent<K, V> {
         if self.are_keys_checked { None } else { self.stored.clone() }
     }
 
-    /// Returns the values of the stored map that differ from the encodings of the decoded ones.
-    fn extended_values_in(&self, stored: &Bytes) -> BTreeMap<String, Bytes>
+    /// Returns the values of the stored map that differ from the encodings of the decoded ones; `None` for another value.
+    fn extended_values_in(&self, stored: &Bytes) -> Option<BTreeMap<String, Bytes>>
     where
         K: Serialize + DeserializeOwned,
-        V: Serialize,
+        V: Serialize + DeserializeOwned,
     {
-        let entries = wire::map_entries(stored).unwrap_or_default().into_iter();
+        let entries = wire::map_entries(stored)?.into_iter();
         let values: BTreeMap<_, _> =
             entries.filter_map(|(key, value)| Some((wire::normalize::<K>(key)?, value))).collect();
+        let is_value = |bytes: &&[u8]| wire::decode::<V>(bytes).is_ok();
+        if values.len() != self.changed.len() || !values.values().all(is_value) {
+            return None;
+        }
 
         let extended = self.changed.iter().filter_map(|(text, entry)| {
             let (key, value) = entry.as_ref()?;
             let bytes = values.get(&wire::normal_form(key).ok()?)?;
             (!wire::is_all_of(value, bytes)).then(|| (text.clone(), stored.slice_ref(bytes)))
         });
-        extended.collect()
+        Some(extended.collect())
     }
 
     fn changes(&self) -> Result<CollectionChanges, Error>
@@ -438,7 +442,7 @@ where
         if content.stored.is_none()
             && let Some(step) = stored_entries::next_step()
         {
-            let extended = step.stored.map(|stored| content.extended_values_in(&stored));
+            let extended = step.candidates.iter().find_map(|it| content.extended_values_in(it));
             content.extended_values = extended.unwrap_or_default();
             return step.marker.serialize(serializer);
         }

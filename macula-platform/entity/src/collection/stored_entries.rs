@@ -28,16 +28,19 @@ tokio::task_local! {
 struct EncodingPass {
     /// Number of the collections without rows that the pass has met.
     count: usize,
-    /// Stored bytes of the collections by their numbers; `None` in the first pass.
-    stored: Option<BTreeMap<usize, Bytes>>,
+    /// `None` in the first pass.
+    stored: Option<StoredParts>,
 }
+
+/// Parts of the stored state from which each collection may have been decoded, by its number.
+type StoredParts = BTreeMap<usize, Vec<Bytes>>;
 
 /// Task of a collection without rows in a pass.
 pub(super) struct PassStep {
     /// Text that the collection writes in place of its entries.
     pub(super) marker: String,
-    /// The collection as it is stored. This replaces what the collection has got before.
-    pub(super) stored: Option<Bytes>,
+    /// The collection as it is stored, which replaces what the collection has got before. A renamed one has several candidates.
+    pub(super) candidates: Vec<Bytes>,
 }
 
 /// Runs the decoding of a state. Also returns true if one of its collections has entries in the state.
@@ -89,31 +92,41 @@ pub(super) fn next_step() -> Option<PassStep> {
         let number = pass.count;
         pass.count += 1;
         let stored = pass.stored.as_mut().and_then(|stored| stored.remove(&number));
-        PassStep { marker: format!("{MARKER_PREFIX}{number}"), stored }
+        PassStep {
+            marker: format!("{MARKER_PREFIX}{number}"),
+            candidates: stored.unwrap_or_default(),
+        }
     });
     step.ok()
 }
 
 fn run_pass(
-    stored: Option<BTreeMap<usize, Bytes>>,
+    stored: Option<StoredParts>,
     encode_state: &dyn Fn() -> Result<Bytes, SerializeError>,
 ) -> Result<Bytes, SerializeError> {
     PASS.sync_scope(EncodingPass { count: 0, stored }.into(), || with_references(encode_state))
 }
 
 /// Collects the stored parts that have the paths of markers.
-fn find_stored(marked: &[u8], stored: &[u8], depth: usize, found: &mut BTreeMap<usize, Bytes>) {
+fn find_stored(marked: &[u8], stored: &[u8], depth: usize, found: &mut StoredParts) {
     let Some(depth) = depth.checked_sub(1) else { return };
     if memchr::memmem::find(marked, MARKER_PREFIX.as_bytes()).is_none() {
         return;
     }
 
     if let [Some(marked), Some(stored)] = [marked, stored].map(wire::map_entries) {
-        let stored = BTreeMap::from_iter(stored);
+        let mut unmatched = BTreeMap::from_iter(stored);
+        let mut renamed = Vec::new();
         for (name, marked) in marked {
-            if let Some(stored) = stored.get(name) {
-                find_stored(marked, stored, depth, found);
+            match unmatched.remove(name) {
+                Some(stored) => find_stored(marked, stored, depth, found),
+                None => renamed.push(marked),
             }
+        }
+
+        // The type may have read such a field under an alias.
+        for marked in renamed {
+            unmatched.values().for_each(|stored| find_stored(marked, stored, depth, found));
         }
     } else if let [Some(marked), Some(stored)] = [marked, stored].map(wire::list_elements) {
         for (marked, stored) in marked.into_iter().zip(stored) {
@@ -123,7 +136,7 @@ fn find_stored(marked: &[u8], stored: &[u8], depth: usize, found: &mut BTreeMap<
         // A text of a user can look like a marker, but is stored as it is written.
         && marked != stored
     {
-        found.insert(number, Bytes::copy_from_slice(stored));
+        found.entry(number).or_default().push(Bytes::copy_from_slice(stored));
     }
 }
 

@@ -24,7 +24,9 @@ struct Booking {
 struct Hotel {
     list: Vec<Booking>,
     log: EntityLog<Booking>,
+    #[serde(alias = "guests")]
     other_log: EntityLog<Booking>,
+    #[serde(alias = "suites")]
     rooms: EntityMap<String, Booking>,
 }
 
@@ -124,6 +126,19 @@ async fn entries_keep_their_unknown_fields_when_they_move_to_rows() {
         },
     });
     assert_eq!(exported(&node).await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn entries_of_a_renamed_field_keep_their_unknown_fields() {
+    let node = Node::start().await.unwrap();
+    let paid = booking("ada", 1, true);
+    let state = json!({ "dropped": [1], "guests": [paid], "suites": { "a": paid } });
+    host_with(&node, state).await;
+    node.entity::<Hotel>("a").open().await.unwrap();
+
+    let state = exported(&node).await;
+    assert_eq!(state["other_log"], json!([paid]));
+    assert_eq!(state["rooms"], json!({ "a": paid }));
 }
 
 #[tokio::test(start_paused = true)]

@@ -77,7 +77,8 @@ pub use limits::{COUNT_CAP, Limits};
 pub use scan::{count_allocations, validate};
 #[doc(hidden)]
 pub use value::{
-    check_options, encode_over_by_position, list_elements, map_entries, matching_by_position,
+    check_options, encode_lossless, encode_over_by_position, list_elements, map_entries,
+    matching_by_position,
 };
 pub use value::{encode_over, encode_readable, encode_sorted, is_all_of, normal_form, normalize};
 

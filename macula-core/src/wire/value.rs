@@ -74,6 +74,24 @@ pub fn encode_over<T: Serialize + DeserializeOwned>(
     Ok(merged.bytes.map_or(new, Bytes::from))
 }
 
+/// Encodes a value of a program that is stored, with the unknown fields of the `stored` one. Also [checks its options](check_options).
+///
+/// # Errors
+///
+/// Those of [`encode_readable`], [`encode_over`] and [`check_options`].
+#[doc(hidden)]
+pub fn encode_lossless<T: Serialize + DeserializeOwned>(
+    value: &T,
+    stored: Option<&[u8]>,
+) -> Result<Bytes, SerializeError> {
+    let encoded = match stored {
+        Some(stored) => encode_over(value, stored)?,
+        None => encode_readable(value)?,
+    };
+    check_options(value, &encoded)?;
+    Ok(encoded)
+}
+
 /// Runs some code in which [`encode_over`] takes a changed element of a list for an edit of a similar one at its position.
 ///
 /// Also returns the name of an unknown field that this may have dropped or misplaced. The caller decides whether the bytes are stored.

@@ -6,8 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use macula_core::wire::{
-    SerializeError, check_options, decode, encode_over, encode_readable, encode_sorted,
-    normal_form, normalize,
+    SerializeError, decode, encode_lossless, encode_sorted, normal_form, normalize,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -33,12 +32,8 @@ impl<C: Crdt, T> ReplicatedKey<C, T> {
         stored: &[Arc<[u8]>],
     ) -> Result<Arc<[u8]>, Error> {
         // Of concurrent values, the longest is the one of the release with the most fields.
-        let bytes = match stored.iter().max_by_key(|stored| stored.len()) {
-            Some(stored) => encode_over(value, stored),
-            None => encode_readable(value),
-        };
-        let bytes = self.encode_result(bytes)?;
-        self.encode_result(check_options(value, &bytes))?;
+        let longest = stored.iter().max_by_key(|stored| stored.len());
+        let bytes = self.encode_result(encode_lossless(value, longest.map(|stored| &**stored)))?;
         Ok(Arc::from(&*bytes))
     }
 

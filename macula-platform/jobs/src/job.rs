@@ -183,7 +183,7 @@ pub(crate) fn encode<T: Serialize + DeserializeOwned>(
     what: &str,
     value: &T,
 ) -> Result<bytes::Bytes, Error> {
-    let body = wire::encode_readable(value).map_err(|error| {
+    let body = wire::encode_lossless(value, None).map_err(|error| {
         Error::Invalid(format!("{what} cannot be encoded: {}", describe(&error)))
     })?;
     check_body(what, &body).map(|()| body)

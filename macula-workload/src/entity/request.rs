@@ -99,7 +99,7 @@ pub trait Request<E: Entity>: Serialize + DeserializeOwned + Send + 'static {
 #[doc(hidden)]
 pub fn encode<E: Entity, R: Request<E>>(request: &R) -> Result<EntityMessage, Error> {
     let name = R::name();
-    let body = wire::encode_readable(request);
+    let body = wire::encode_lossless(request, None);
     let body = body.map_err(|error| {
         Error::Invalid(format!("the request {name} cannot be encoded: {error}"))
     })?;

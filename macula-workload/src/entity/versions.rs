@@ -133,7 +133,8 @@ impl<T: Serialize + DeserializeOwned + 'static> StateVersions<T> {
     ///
     /// [`Error::Invalid`] if the state cannot be encoded, or be read back.
     pub fn encode(&self, state: &T) -> Result<Bytes, Error> {
-        let stored = with_references(|| self.stored_form(wire::encode_readable(state)?, None));
+        let stored =
+            with_references(|| self.stored_form(wire::encode_lossless(state, None)?, None));
         stored.map_err(|error| Error::Invalid(error.to_string()))
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use macula_core::hlc::ReplicaTimestamp;
 use macula_core::path::InvalidId;
 use macula_core::supervision::{ChildSpec, Handle};
-use macula_core::wire::{decode, encode_over, encode_readable};
+use macula_core::wire::{decode, encode_lossless};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -99,7 +99,7 @@ impl Registers {
         value: &T,
     ) -> Result<ReplicaTimestamp, Error> {
         let key = key.into();
-        let bytes = encode_readable(value)
+        let bytes = encode_lossless(value, None)
             .map_err(|error| Error::Encode { key: Arc::clone(&key), why: error.to_string() })?;
         self.write(key, &*bytes).await
     }
@@ -137,7 +137,7 @@ impl Registers {
             let mut value: T = decode(&stored.value)
                 .map_err(|error| Error::Decode { key: Arc::clone(&key), why: error.to_string() })?;
             change(&mut value);
-            encode_over(&value, &stored.value)
+            encode_lossless(&value, Some(&stored.value))
                 .map_err(|error| Error::Encode { key: Arc::clone(&key), why: error.to_string() })?
         };
         self.write(key, &*bytes).await.map(Some)

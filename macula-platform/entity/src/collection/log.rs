@@ -13,9 +13,7 @@ use serde::de::{self, DeserializeOwned, MapAccess, SeqAccess, Unexpected, Visito
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
 use super::link::RowLink;
-use super::scope::{
-    self, CollectionChanges, check_entry, decode_entry, encode_entry, encode_value,
-};
+use super::scope::{self, CollectionChanges, check_entry, decode_entry, encode_entry};
 use super::stored_entries;
 use crate::error::Error;
 use crate::projection::LogLocation;
@@ -239,7 +237,7 @@ impl<T: Serialize + DeserializeOwned> LogContent<T> {
     fn changes(&self) -> Result<CollectionChanges, Error> {
         let write = |(index, entry): (u64, &T)| {
             let stored = self.extended_entries.get(&index).map(|stored| &**stored);
-            Ok((index_key(index), Some(check_entry(encode_value(entry, stored))?)))
+            Ok((index_key(index), Some(check_entry(wire::encode_lossless(entry, stored))?)))
         };
         Ok(CollectionChanges {
             of: CollectionType::Log,

@@ -18,9 +18,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
 use super::key::{self, EntityMapKey, text_of};
 use super::link::RowLink;
-use super::scope::{
-    self, CollectionChanges, check_entry, decode_entry, encode_entry, encode_value,
-};
+use super::scope::{self, CollectionChanges, check_entry, decode_entry, encode_entry};
 use super::stored_entries;
 use crate::error::Error;
 use crate::rows;
@@ -406,7 +404,7 @@ where
     K: Serialize + DeserializeOwned,
     V: Serialize + DeserializeOwned,
 {
-    let value = encode_value(value, Some(stored_value)).map_err(|error| {
+    let value = wire::encode_lossless(value, Some(stored_value)).map_err(|error| {
         Error::Failed(format!(
             "a value of a map cannot be encoded with the unknown fields of the stored one. To drop those, `remove` the key \
              before the `insert`. Cause: {error}"

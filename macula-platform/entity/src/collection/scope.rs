@@ -309,20 +309,7 @@ pub(super) fn store(
 
 pub(super) fn encode_entry<T: Serialize + DeserializeOwned>(entry: &T) -> Result<Bytes, Error> {
     // An entry without a row is a part of its state, and may have a stored collection. `store` refuses to make that a row.
-    check_entry(with_references(|| encode_value(entry, None)))
-}
-
-/// Encodes an entry or a part of it, with the unknown fields of the stored one.
-pub(super) fn encode_value<T: Serialize + DeserializeOwned>(
-    value: &T,
-    stored: Option<&[u8]>,
-) -> Result<Bytes, SerializeError> {
-    let encoded = match stored {
-        Some(stored) => wire::encode_over(value, stored)?,
-        None => wire::encode_readable(value)?,
-    };
-    wire::check_options(value, &encoded)?;
-    Ok(encoded)
+    check_entry(with_references(|| wire::encode_lossless(entry, None)))
 }
 
 /// Returns an encoded entry, if it can be a row.

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::entity::{EntityAddress, EntityContext, EntityLog, EntityMap, EntityRepair};
+use crate::job::Job;
 use crate::test::{self, LocalMesh};
 use crate::tests::{assert_contains, in_own_process, logged};
 use crate::{Node, Result, entity};
@@ -56,6 +57,10 @@ impl Hotel {
         cx.overwrite_state();
     }
 
+    async fn book(&mut self, booking: Booking) {
+        self.list.push(booking);
+    }
+
     async fn add_empty_discount(&mut self, to_log: bool) {
         let booking = Booking { discounts: vec![Some(None)], ..Booking::default() };
         if to_log {
@@ -64,6 +69,11 @@ impl Hotel {
             self.list.push(booking);
         }
     }
+}
+
+impl Job for Booking {
+    const QUEUE: &str = "bookings";
+    type Output = ();
 }
 
 fn booking(guest: &str, nights: u32, is_paid: bool) -> Value {
@@ -210,6 +220,14 @@ async fn some_that_would_be_read_as_none_fails_its_request() {
         let refusal = hotel.add_empty_discount(to_log).await.unwrap_err();
         assert_contains(refusal, "the field \"discounts\" has `Some(None)`");
     }
+
+    let lossy = || Booking { discounts: vec![Some(None)], ..Booking::default() };
+    assert_contains(hotel.book(lossy()).await.unwrap_err(), "read back as `None`");
+    assert_contains(node.enqueue(&lossy()).await.unwrap_err(), "read back as `None`");
+    assert_contains(
+        node.registers().insert("a", &lossy()).await.unwrap_err(),
+        "read back as `None`",
+    );
 
     let map = node.kv().map::<Option<()>>("flags/");
     assert_contains(map.insert("a", &Some(())).await.unwrap_err(), "read back as `None`");

@@ -1,7 +1,7 @@
 //! Encoding of typed values, as MessagePack with the names of their fields.
 
 use bytes::Bytes;
-use macula_core::wire::{check_options, decode, encode_over, encode_readable};
+use macula_core::wire::{decode, encode_lossless};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -32,11 +32,7 @@ pub fn encode_value<T: Serialize + DeserializeOwned>(
     value: &T,
     stored: Option<&[u8]>,
 ) -> Result<Bytes, Error> {
-    let encoded =
-        stored.map_or_else(|| encode_readable(value), |stored| encode_over(value, stored));
-    let encoded = encoded.map_err(Error::encode)?;
-    check_options(value, &encoded).map_err(Error::encode)?;
-    Ok(encoded)
+    encode_lossless(value, stored).map_err(Error::encode)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@
 //! | `macula/placement/store` | name of the store that has the rows |
 //! | `macula/placement/kinds/KIND/…` | hosts and shards of a kind |
 //! | `macula/entities/state/KIND/ID` | state of an entity |
-//! | `macula/entities/inbox/KIND/SHARD/ID\t…` | message to an entity |
+//! | `macula/entities/inbox/KIND/SHARD/ID\tSTAMP-SENDER` | message to an entity |
 //! | `macula/entities/TABLE/KIND/…` | other rows of a kind, such as its fences |
 
 use macula_core::network::{Caller, GuardedData, PartPath};
@@ -105,15 +105,39 @@ pub(in crate::kv) fn check_access(
         return Ok(());
     }
 
-    let part = entities_of(path, usage);
-    rights
-        .check_guarded(GuardedData { service: ENTITY_SERVICE, part: &part, name: ENTITY_KEYS })
-        .map_err(|denial| format!("{denial}; the rules for entities also protect their keys"))
+    let check = |part: &str| {
+        rights
+            .check_guarded(GuardedData { service: ENTITY_SERVICE, part, name: ENTITY_KEYS })
+            .map_err(|denial| format!("{denial}; the rules for entities also protect their keys"))
+    };
+    check(&entities_of(path, usage))?;
+
+    // A message can be a private request, and its receiver trusts the sender in its key.
+    if usage == KeyUse::Create
+        && let Some(senders) = senders_of(path)
+    {
+        check(&senders)?;
+    }
+    Ok(())
+}
+
+/// Returns the pattern, in access rules, of the kind that has sent a message; `None` for another key.
+fn senders_of(path: PartPath<'_>) -> Option<String> {
+    let message = path.bytes().strip_prefix(HOSTED_ROWS.as_bytes())?.strip_prefix(b"inbox/")?;
+    let message = String::from_utf8_lossy(message);
+    let (_receiver, id) = message.split_once('\t')?;
+
+    let sender = id.split_once('-').and_then(|(_stamp, sender)| sender.split_once('/'));
+    Some(match sender {
+        Some((kind, _id)) if !kind.contains(['.', '*']) => row_access_pattern(kind, ""),
+        _ => "**".to_owned(),
+    })
 }
 
 /// Returns the name or the pattern, in access rules, of the entities to which keys belong.
 ///
-/// A node that may call an entity reads its state and its messages, and adds messages. All else is for the hosts of its kind.
+/// A node that may call an entity reads its state and its messages, and adds those of the kinds that it may host. All else
+/// is for the hosts of its kind.
 fn entities_of(path: PartPath<'_>, usage: KeyUse) -> String {
     let text = String::from_utf8_lossy(path.bytes());
     let below = text.strip_prefix(HOSTED_ROWS).or_else(|| text.strip_prefix(PLACEMENT));

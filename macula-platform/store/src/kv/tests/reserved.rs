@@ -102,7 +102,13 @@ async fn rules_for_entities_protect_their_rows_and_their_placement() {
     is_forbidden(tenant.txn(choice.clone()).await);
     host.txn(choice).await.unwrap();
     let message = "macula/entities/inbox/cart/000/acme/1\t0-cart/x";
-    tenant.put(message, "").await.unwrap();
+    is_forbidden(tenant.put(message, "").await);
+    for forged in ["0-macula-jobs/mail", "0-cart.acme/1", "0"] {
+        is_forbidden(
+            host.put(format!("macula/entities/inbox/cart/000/acme/1\t{forged}"), "").await,
+        );
+    }
+    host.put(message, "").await.unwrap();
     is_forbidden(tenant.put(message, "changed").await);
     is_forbidden(tenant.put("macula/placement/kinds/cart.acme.1/shard/000", "").await);
     for key in [OWN_ROW, FOREIGN_ROW, shard, "macula/entities/fence/cart/000"] {

@@ -1,13 +1,15 @@
 //! Memory of the connections that count for no user: those of HTTP, and sockets before their token is accepted.
 //!
 //! Strangers can fill any budget for these connections. So a full budget refuses none: a new connection waits in line without
-//! buffers, and displaces one that has had its time and handles no request.
+//! buffers, and displaces one that has had its time. A displaced connection takes no further request. If it handles one, it only
+//! leaves the budget, because long requests such as streams would otherwise keep all new connections waiting.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use macula_workload::Result;
 use macula_workload::transport::process_memory_len;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
@@ -36,7 +38,7 @@ pub(crate) struct ConnectionBudget {
 #[derive(Debug)]
 pub(crate) struct ConnectionBytes {
     budget: Arc<ConnectionBudget>,
-    _permit: OwnedSemaphorePermit,
+    permit: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
 impl ConnectionBudget {
@@ -65,7 +67,7 @@ impl ConnectionBudget {
                 break permit.map_err(std::io::Error::other)?;
             }
         };
-        Ok(Arc::new(ConnectionBytes { budget: Arc::clone(self), _permit: permit }))
+        Ok(Arc::new(ConnectionBytes { budget: Arc::clone(self), permit: Some(permit).into() }))
     }
 
     fn is_full(&self) -> bool {
@@ -74,21 +76,18 @@ impl ConnectionBudget {
 }
 
 impl ConnectionBytes {
-    /// Waits until another connection needs this memory while this one is not busy.
-    pub(crate) async fn displaced(&self, is_busy: impl Fn() -> bool) {
-        let budget = &self.budget;
-        loop {
-            sleep(DISPLACEMENT_GRACE).await;
-            budget.wanted.notified().await;
+    /// Waits until another connection needs this memory.
+    pub(crate) async fn displaced(&self) {
+        sleep(DISPLACEMENT_GRACE).await;
+        self.budget.wanted.notified().await;
 
-            // A notification can outlast the need.
-            if !budget.is_full() {
-                continue;
-            }
-            if !is_busy() {
-                return;
-            }
-            budget.wanted.notify_one();
+        // A notification can outlast the need.
+        while !self.budget.is_full() {
+            self.budget.wanted.notified().await;
         }
+    }
+
+    pub(crate) fn release(&self) {
+        *self.permit.lock() = None;
     }
 }

@@ -92,7 +92,8 @@ impl Serve {
 
     /// Limits the memory of HTTP connections, and of sockets before their token is accepted, in bytes. Each counts 64 KiB.
     ///
-    /// The default is an eighth of the memory that the process can use. At the limit, a new connection waits, and an idle one is closed.
+    /// The default is an eighth of the memory that the process can use. At the limit, a new connection waits, and an older one
+    /// is closed after its current request.
     pub const fn connection_memory_len_max(mut self, len: usize) -> Self {
         self.connection_memory_len_max = Some(len);
         self

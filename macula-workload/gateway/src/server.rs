@@ -173,7 +173,7 @@ impl GatewayServer {
             let stream = tokio::select! {
                 biased;
                 stream = timeout(READ_TIMEOUT, acceptor.accept(stream)) => stream??,
-                () = permit.displaced(|| false) => return Ok(()),
+                () = permit.displaced() => return Ok(()),
             };
             self.requests(stream, peer, refusal, permit).await
         })
@@ -226,11 +226,14 @@ impl GatewayServer {
                 connection.as_mut().graceful_shutdown();
                 return connection.await.map_err(io::Error::other);
             }
-            () = permit.displaced(is_busy) => connection.as_mut().graceful_shutdown(),
+            () = permit.displaced() => connection.as_mut().graceful_shutdown(),
         }
 
         // An idle connection ends at once. One with a part of a request, or with an unread response, would not end by itself.
         loop {
+            if is_busy() {
+                permit.release();
+            }
             match timeout(DISPLACEMENT_GRACE, connection.as_mut()).await {
                 Ok(served) => return served.map_err(io::Error::other),
                 Err(_elapsed) if is_busy() => {}

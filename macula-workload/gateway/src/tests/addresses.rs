@@ -48,20 +48,26 @@ async fn silent_and_upgraded_connections_count_for_their_address() {
 }
 
 #[tokio::test]
-async fn unfinished_head_is_displaced_at_the_limit_of_memory_and_a_running_request_is_not() {
-    let site = site_with(|serve| serve.connection_memory_len_max(128 << 10)).await;
+async fn unfinished_head_is_displaced_at_the_limit_of_memory() {
+    let site = site_with(|serve| serve.connection_memory_len_max(64 << 10)).await;
+    let mut stranger = site.stream().await;
+    stranger.write_all(b"GET /client.js HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+    stranger.read_u8().await.unwrap();
+    stranger.write_all(b"GET / HTTP/1.1\r\ncookie: ").await.unwrap();
+
+    let _member = site.client("bob").await;
+    let mut rest = Vec::new();
+    let closed = tokio::time::timeout(WAIT_MAX, stranger.read_to_end(&mut rest)).await;
+    assert!(closed.is_ok(), "the stranger keeps its memory");
+}
+
+#[tokio::test]
+async fn long_request_keeps_no_new_connection_waiting() {
+    let site = site_with(|serve| serve.connection_memory_len_max(64 << 10)).await;
     let running = post(&site, WAIT, "ada", "", "\"x\"");
     let others = async {
         until("the request runs", async || site.shared.usage.calls.total() == 1).await;
-        let mut stranger = site.stream().await;
-        stranger.write_all(b"GET /client.js HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
-        stranger.read_u8().await.unwrap();
-        stranger.write_all(b"GET / HTTP/1.1\r\ncookie: ").await.unwrap();
-
         let _member = site.client("bob").await;
-        let mut rest = Vec::new();
-        let closed = tokio::time::timeout(WAIT_MAX, stranger.read_to_end(&mut rest)).await;
-        assert!(closed.is_ok(), "the stranger keeps its memory");
         site.gate.add_permits(1);
     };
     let (response, ()) = tokio::join!(running, others);

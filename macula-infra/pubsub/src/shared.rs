@@ -18,7 +18,7 @@ use macula_infra_peers::access::{Action, Authorizer, AuthorizerInternals as _, P
 use macula_infra_peers::actor_inbox::ActorSender;
 use parking_lot::Mutex;
 
-use super::message::{DeadLetter, Event};
+use super::message::{DeadLetter, Event, Gap, GapReason};
 use super::metrics;
 use super::proto::api::Input;
 use super::proto::archive::Archive;
@@ -228,6 +228,7 @@ impl Shared {
                 continue;
             }
             if !is_denied {
+                self.notify_suspension(subscriber);
                 subscriber.register(&self.actor);
                 continue;
             }
@@ -238,6 +239,21 @@ impl Shared {
                 tracing::warn!(%pattern, %denial, "subscription gets no messages until the access rules allow it again");
             }
         }
+    }
+
+    /// Tells a subscription that goes on that it may have missed messages of all its topics.
+    fn notify_suspension(&self, subscriber: &SubscriberState) {
+        if subscriber.is_member {
+            return;
+        }
+
+        // A notice has to name a topic, although this one stands for all.
+        let topic = Topic::new(subscriber.pattern.prefix()).or_else(|_| Topic::new("all"));
+        let Ok(topic) = topic else { return };
+        let why = GapReason::OutOfReach;
+        let mut gap = Gap { topic, publisher: self.node, from: 0, to: 0, count: 0, why };
+        gap.cover_other_topics();
+        subscriber.push(vec![Event::Gap(gap).into()]);
     }
 
     /// Ends a subscription.

@@ -44,6 +44,9 @@ async fn own_subscription_loses_and_regains_its_right_with_the_rules() {
     assert_eq!(received(&pubsub, &mut news, 3).await, [3]);
 
     pubsub.0.access.replace(RuleSet::default());
+    pass(1).await;
+    let notice = feed.try_next();
+    assert!(matches!(&notice, Some(Event::Gap(gap)) if gap.covers_other_topics()), "{notice:?}");
     assert_eq!(received(&pubsub, &mut feed, 4).await, [4]);
 }
 

@@ -71,6 +71,12 @@ impl QueueSenders {
         }
     }
 
+    /// Returns true if the queue is known to have no job of an entity.
+    #[must_use]
+    pub fn are_none(&self) -> bool {
+        self.cursor.is_none() && self.kinds.is_empty() && self.foreign_kinds.is_empty()
+    }
+
     pub(crate) fn may_contain(&self, queue: &str, entity: &EntityAddress) -> bool {
         let kinds = if is_foreign(queue, entity) { &self.foreign_kinds } else { &self.kinds };
         kinds.contains(entity.kind())

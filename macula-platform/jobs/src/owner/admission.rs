@@ -106,7 +106,7 @@ impl EnqueueOperation {
         if self.index == 0 {
             prefetch_digests(txn, &self.undecided)?;
         }
-        if self.index.is_multiple_of(PREFETCHED) {
+        if self.index.is_multiple_of(PREFETCHED) && !txn.record.senders.are_none() {
             prefetch_earlier_jobs(txn, &self.undecided)?;
         }
 

@@ -119,6 +119,9 @@ pub(super) fn share(
         return Ok(JobSharing::Shared);
     }
 
+    if txn.record.senders.are_none() {
+        return Ok(JobSharing::Shared);
+    }
     let Some(row) = indexed_row(txn, earlier)? else { return Ok(JobSharing::Unindexed) };
     let Some(state) = rows::state_of(&row) else { return Ok(JobSharing::Shared) };
     let QueueRow::Found(mut jobs) = txn.get(&row, decode_jobs)? else {

@@ -150,7 +150,7 @@ fn change_of_many_jobs_spares_scheduled_ones() -> test::Result {
             // Only the scheduled jobs among the selected ones count.
             let fields =
                 json!({ "repair": repair, "jobs": "delayed", "error": "fuse", "dry_run": true });
-            assert_ne!(mail(&node, "job_repair", fields).await.unwrap()["count"], 0);
+            assert_eq!(mail(&node, "job_repair", fields).await.unwrap()["count"], 1);
         }
         let done = mail(&node, "job_repair", json!({ "repair": "retry", "jobs": "all" })).await;
         assert_eq!(done.unwrap()["count"], 2);

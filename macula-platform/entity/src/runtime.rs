@@ -25,7 +25,8 @@ use macula_core::network::{BoxedFuture, CallerRights, RequestClient};
 use macula_core::path::Path;
 use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
-use macula_platform_store::kv::Kv;
+use macula_platform_store::kv::limits::HOSTED_ROWS;
+use macula_platform_store::kv::{self, Kv};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 
@@ -39,9 +40,10 @@ use crate::placement::kind_queues::KindQueues;
 use crate::placement::table::PlacementTable;
 use crate::proto;
 use crate::proto::host::KindReport;
+use crate::rows;
 use crate::rows::projection::CopyDivergence;
 use crate::store::EntityStore;
-use crate::store::selection::EntityStores;
+use crate::store::selection::{EMBEDDED, EntityStores};
 use batch::outbox::CallOutboxes;
 use batch::served::ServedBatches;
 use condition::{HostCondition, HostObstacle, HostOperation};
@@ -385,16 +387,26 @@ impl EntityRuntime {
 
     /// Makes sure that this node has a recent [list of the queues](queue_list). Each final deletion needs one before it begins.
     pub(crate) async fn list_queues(&self, table: &PlacementTable) -> Result<(), Error> {
-        let may_list = self.check_kind_access(QUEUE_KIND).is_ok();
-        match &table.marker {
-            Some((marker, chosen)) if may_list => {
-                self.0.queue_list.refresh(&self.0.parts.stores, marker, *chosen).await
-            }
-            _ => {
-                self.0.queue_list.clear();
-                Ok(())
-            }
+        let Some((marker, chosen)) = &table.marker else { return Ok(()) };
+        let list = &self.0.queue_list;
+        if self.check_kind_access(QUEUE_KIND).is_err() {
+            list.abandon();
+            return Ok(());
         }
+
+        let listed = list.refresh(&self.0.parts.stores, marker, *chosen).await;
+        if listed.is_err() && marker.name == EMBEDDED && self.do_voters_deny_queues().await {
+            list.abandon();
+            return Ok(());
+        }
+        listed
+    }
+
+    /// Returns true if the rules of the voters deny this node the queues. The error of a store does not tell that.
+    async fn do_voters_deny_queues(&self) -> bool {
+        let states = format!("{HOSTED_ROWS}{}", rows::states(QUEUE_KIND));
+        let read = self.0.parts.kv.for_new_user().prefix(states).next().await;
+        matches!(read, Err(kv::Error::Forbidden(_)))
     }
 
     /// As [`list_queues`](Self::list_queues), for a host, which follows the placement.

@@ -152,6 +152,14 @@ impl Ticket {
         cx.enqueue(&Halve(2))?.tenant(tenant);
         Ok(())
     }
+
+    async fn punch(&mut self) {
+        self.0 += 1;
+    }
+
+    async fn discard(&self, cx: &EntityContext<Self>) {
+        cx.delete();
+    }
 }
 
 #[test]
@@ -196,6 +204,26 @@ fn deletion_of_a_prefix_with_limited_rights_removes_all_jobs_or_fails() -> test:
             assert!(matches!(result, Err(Error::Forbidden(_))), "{result:?}");
         }
         assert_eq!([ready("acme/halve").await, ready("secret/halve").await], [1, 1]);
+        Ok(())
+    })
+}
+
+#[test]
+fn host_deletes_entities_although_only_the_voters_deny_it_the_queues() -> test::Result {
+    let rule = r#"access.rules=[{ effect = "deny", actions = ["call"], names = ["macula.entity.macula-jobs.**"] }]"#;
+    let mesh = LocalMesh::simulated(2).voters(1).config(move |index, config| {
+        if index == 0 {
+            config.access = Config::load(None, [], &[rule.to_owned()]).unwrap().access;
+        }
+    });
+    mesh.run(async |mesh| {
+        let host = mesh.node(1);
+        host.spawn_entities(Ticket::entities()).await?;
+        let ticket = host.entity::<Ticket>("ada");
+        ticket.punch().await?;
+
+        ticket.discard().await?;
+        assert_eq!(ticket.state().await?.0, 0);
         Ok(())
     })
 }

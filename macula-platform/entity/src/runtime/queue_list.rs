@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,6 +40,7 @@ pub(crate) struct QueueListCache {
     /// Lock for the read, which concurrent deletions share.
     reading: tokio::sync::Mutex<()>,
     latest: Mutex<Option<Arc<QueueList>>>,
+    has_warned: AtomicBool,
 }
 
 #[derive(Debug)]
@@ -82,8 +84,15 @@ impl QueueListCache {
         Ok(())
     }
 
-    pub(super) fn clear(&self) {
+    /// Drops the list of a node that may not read it, and warns once.
+    pub(super) fn abandon(&self) {
         *self.latest.lock() = None;
+        if !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                "this node may not use all queues, so its final deletions can miss jobs in the denied ones, and jobs from before a \
+                 restore or an upgrade: to remove those too, delete the id as a prefix on a node with all rights"
+            );
+        }
     }
 
     /// Returns the queues that may have jobs of an entity, by the latest list and the notes of its kind.

@@ -60,6 +60,9 @@ impl WorkerHold {
             }
             error => error.into(),
         })?;
+
+        // An outdated owner would ignore the hold, and give the jobs to another worker.
+        runtime.0.directory.view()?.check_hosts("a hold at the voters")?;
         Ok(self)
     }
 

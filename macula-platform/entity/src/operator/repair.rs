@@ -243,7 +243,7 @@ async fn repair_rows(
 
     record.plan_cleanup(now_ms);
     writes.extend(record.due_rows(address));
-    writes.insert(rows::state(address), record.to_row());
+    writes.insert(rows::state(address), record.to_row(address));
     let fences = vec![(rows::fence(address.shard()), epoch)];
     let writes = Vec::from_iter(writes);
     match store.commit(StoreCommit { fences, writes, is_deletion: false }).await {

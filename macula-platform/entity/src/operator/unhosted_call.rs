@@ -165,7 +165,7 @@ fn commit_of(
     record.prune_failures();
     record.plan_cleanup(now_ms);
     writes.extend(record.due_rows(address));
-    writes.insert(rows::state(address), record.to_row());
+    writes.insert(rows::state(address), record.to_row(address));
 
     let fences = vec![(rows::fence(address.shard()), epoch)];
     StoreCommit { fences, writes: Vec::from_iter(writes), is_deletion }

@@ -115,7 +115,7 @@ async fn advance(
 
         record.plan_cleanup(now_ms);
         writes.extend(record.due_rows(address));
-        writes.insert(rows::state(address), record.to_row());
+        writes.insert(rows::state(address), record.to_row(address));
         store
             .commit(commit_of(epoch, address, Vec::from_iter(writes)))
             .await
@@ -158,7 +158,7 @@ async fn run_upkeep(
         task.finish(&mut record, now_ms);
         record.plan_cleanup(now_ms);
         writes.extend(record.due_rows(address));
-        writes.insert(rows::state(address), record.to_row());
+        writes.insert(rows::state(address), record.to_row(address));
         store.commit(commit_of(epoch, address, Vec::from_iter(writes))).await?;
     }
     Ok(())

@@ -143,17 +143,19 @@ impl EntityRecord {
         })
     }
 
-    /// Returns the value of the row; `None` for the empty record.
-    pub(crate) fn to_row(&self) -> Option<Bytes> {
-        if self.is_extended() {
+    /// Returns the value of the row of an entity, or of its replies; `None` for the empty record.
+    pub(crate) fn to_row(&self, address: &EntityAddress) -> Option<Bytes> {
+        if self.is_extended(address) {
             return Some([EXTENDED_PREFIX, &encode(self)].concat().into());
         }
         (*self != Self::default()).then(|| encode(self))
     }
 
-    /// Returns true if a host up to release 0.3.0 would damage the entity.
-    pub(crate) fn is_extended(&self) -> bool {
-        !self.rows.is_empty()
+    /// Returns true if a host up to release 0.3.0 would damage the entity. In a queue, it would drop priorities and cancellations.
+    fn is_extended(&self, address: &EntityAddress) -> bool {
+        let is_queue = address.is_queue() && self.state.is_some();
+        is_queue
+            || !self.rows.is_empty()
             || self.state.as_deref().is_some_and(VersionedState::is_tagged)
             || self.is_being_deleted()
     }

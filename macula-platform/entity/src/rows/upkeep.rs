@@ -220,7 +220,7 @@ impl UpkeepPass {
             UpkeepTask::EraseReplies => {
                 EntityRecord::from_reply_row(row).and_then(|mut replies| {
                     replies.erase_replies();
-                    replies.to_row()
+                    replies.to_row(address)
                 })
             }
             UpkeepTask::ExpireReplies { at_ms, is_last } => {

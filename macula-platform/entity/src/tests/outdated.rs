@@ -15,7 +15,9 @@ use super::cluster::{AccountCluster, CALLER};
 use super::shelf::{ShelfOp, run_ops};
 use crate::harness::SimulatedCluster;
 use crate::placement::table::{VersionStart, host_key, shard_key};
-use crate::{EntityRepair, EntityRuntimeInternals as _, Error, HostObstacle, QUEUE_KIND};
+use crate::{
+    EntityRepair, EntityRuntimeInternals as _, Error, HostObstacle, QUEUE_KIND, WorkerHold,
+};
 
 /// Number of the node whose keys stand for an outdated host.
 const OUTDATED: u8 = 99;
@@ -126,7 +128,7 @@ async fn working_hosts_leave_no_shard_to_an_outdated_host_that_joins_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deletions_and_copies_are_refused_beside_an_outdated_host() {
+async fn deletions_copies_and_holds_are_refused_beside_an_outdated_host() {
     let mut cluster = AccountCluster::of(1).await;
     call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
     cluster.add_outdated_host(QUEUE_KIND).await;
@@ -137,6 +139,7 @@ async fn deletions_and_copies_are_refused_beside_an_outdated_host() {
         run_ops(&caller, address("shelf"), 0, &[ShelfOp::Delete]).await.unwrap_err(),
         caller.copy_to("kv", true).await.unwrap_err(),
         erase().await,
+        WorkerHold::take(&caller, 1).await.unwrap().renew(&caller).await.unwrap_err(),
     ];
     cluster.stop(11).await;
     errors.push(erase().await);

@@ -161,8 +161,8 @@ async fn deletion_without_a_host_removes_rows_and_gives_up_overdue_receipts() {
 
     let writes = vec![
         (entry.clone(), Some("secret".into())),
-        (rows::state(&with_rows), garbage.to_row()),
-        (rows::state(&waiting), overdue.to_row()),
+        (rows::state(&with_rows), garbage.to_row(&with_rows)),
+        (rows::state(&waiting), overdue.to_row(&waiting)),
     ];
     let store = cluster.caller.current_store().await.unwrap().unwrap();
     store.commit(StoreCommit { writes, ..StoreCommit::default() }).await.unwrap();

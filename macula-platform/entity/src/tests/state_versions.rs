@@ -7,6 +7,7 @@ use serde::Deserialize;
 
 use crate::rows::record::{EntityRecord, encode};
 use crate::state_version::VersionedState;
+use crate::{EntityAddress, QUEUE_KIND};
 
 #[test]
 fn tag_is_a_map_and_a_value_that_looks_like_one_keeps_its_version() {
@@ -22,19 +23,20 @@ fn tag_is_a_map_and_a_value_that_looks_like_one_keeps_its_version() {
 }
 
 #[test]
-fn only_a_later_version_is_closed_to_earlier_releases() {
+fn only_queues_and_later_versions_are_closed_to_earlier_releases() {
     #[derive(Deserialize)]
     struct ReleasedRecord {
         #[serde(default, rename = "stamp")]
         _stamp: u64,
     }
 
-    for version in [1, 2] {
+    for (kind, version, is_open) in [("cart", 1, true), ("cart", 2, false), (QUEUE_KIND, 1, false)]
+    {
         let state = VersionedState::join(version, encode(&7));
         let mut record = EntityRecord::default();
         record.state = Some(state);
-        let row = record.to_row().unwrap();
-        assert_eq!(wire::decode::<ReleasedRecord>(&row).is_ok(), version == 1);
+        let row = record.to_row(&EntityAddress::new(kind, "a").unwrap()).unwrap();
+        assert_eq!(wire::decode::<ReleasedRecord>(&row).is_ok(), is_open);
         assert_eq!(EntityRecord::from_row(&row).unwrap(), record);
     }
 }

@@ -192,7 +192,7 @@ async fn send_receipts(
     // The record keeps its stamp, so that later reports of a queue with that name are behind these receipts.
     record.plan_cleanup(now_ms);
     writes.extend(record.due_rows(queue));
-    writes.insert(rows::state(queue), record.to_row());
+    writes.insert(rows::state(queue), record.to_row(queue));
     match store.commit(commit_of(epoch, queue, Vec::from_iter(writes))).await {
         // A host or another deletion has come, and answers.
         Ok(()) | Err(EntityStoreError::Fenced) => Ok(()),

@@ -439,7 +439,7 @@ impl Activation {
             changes.rows.extend(projected.seal(address.id(), &mut self.record, new_mark));
         }
 
-        let value = self.record.to_row();
+        let value = self.record.to_row(address);
         self.is_stored = value.is_some();
         changes.rows.push((rows::state(address), value));
         #[cfg(test)]

@@ -179,7 +179,7 @@ fn move_reply(
     overflow.has_only_keys &= matches!(key, ReplyKey::Once(_));
 
     let key = row_key(address, key);
-    let value = row.to_row();
+    let value = row.to_row(address);
     activation.reply_rows.note_write(&key, value.as_ref());
     if let Some(pass) = &mut activation.upkeep {
         pass.note_write(&key);

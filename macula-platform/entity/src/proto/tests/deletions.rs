@@ -36,7 +36,7 @@ fn refused_upkeep_goes_on_in_small_commits() {
     stored.rows.garbage.insert(1, ALL_ENTRIES);
     let first_commit_len = |host: &mut HostDriver| {
         host.call("a");
-        assert_eq!(host.loaded("a", Ok(stored.to_row())), "upkeep");
+        assert_eq!(host.loaded("a", Ok(stored.to_row(&address("a")))), "upkeep");
         let (from, to) = host.last_range.clone();
         let rows = (0..9).map(|index| (format!("{from}{index}"), "entry".into())).collect();
         let purpose = RangePurpose::Upkeep(host.activations["a"].clone(), from..to);

@@ -245,7 +245,7 @@ mod tests {
         assert!(record.is_stale_report(key));
 
         record.apply_receipt(key, ErasureReceipt { stamp, is_complete: false });
-        assert!(!record.is_stale_report(key) && record.is_extended());
+        assert!(!record.is_stale_report(key) && record.is_being_deleted());
 
         record.apply_receipt(key, ErasureReceipt { stamp, is_complete: true });
         assert!(!record.is_being_deleted());

@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use macula_workload::entity::{Entities, Entity, EntityContext, EntityLog, Request};
+use macula_workload::job::{Job, Queue};
 use macula_workload::{Node, Result};
 use serde::{Deserialize, Serialize};
 use test_needs::needs;
@@ -44,6 +45,15 @@ impl Request<LoggedCounter> for LoggedWork {
         counter.log.push(counter.writes);
         Ok(counter.writes)
     }
+}
+
+/// Job of a queue that the new hosts own, and that has no handler.
+#[derive(Serialize, Deserialize)]
+struct ParkedJob(u64);
+
+impl Job for ParkedJob {
+    const QUEUE: &str = "parked";
+    type Output = ();
 }
 
 enum DeployedHost {
@@ -123,6 +133,7 @@ impl MixedHosts {
         let node = runtime.block_on(Node::open(self.folders.at(VOTERS[index]))).unwrap();
         let counters = Entities::<LoggedCounter>::new().on::<LoggedWork>();
         runtime.block_on(node.spawn_entities(counters)).unwrap();
+        runtime.block_on(node.spawn_queue(Queue::<ParkedJob>::new())).unwrap();
         self.hosts[index] = Some(DeployedHost::New(node, runtime));
     }
 

@@ -5,7 +5,7 @@ use serde_json::json;
 use test_needs::needs;
 
 use super::collections::MixedHosts;
-use crate::{Polling, run, run_json, text};
+use crate::{Polling, run, run_json, text, until_done};
 
 /// Waits until the status of a node has a finding that names one of the hosts. Returns true if the node is ready then.
 fn until_finding(cluster: &MixedHosts, through: &str, kind: &str, hosts: &[&str]) -> bool {
@@ -49,6 +49,7 @@ fn outdated_hosts_are_named_and_harm_no_data_in_either_order_of_starting() {
     (0..2).for_each(|index| cluster.start_new(index));
     cluster.until_ready();
     cluster.write_all("client");
+    until_done(&cluster.folders, "client", &["job", "add", "parked", "7", "--priority", "high"]);
 
     // The outdated host starts last. The others stay ready, and refuse its calls.
     let late = cluster.add_old_host("late");
@@ -60,10 +61,14 @@ fn outdated_hosts_are_named_and_harm_no_data_in_either_order_of_starting() {
     (0..3).for_each(|index| cluster.start_new(index));
     assert!(!until_finding(&cluster, "c", "entity_upgrade_blocked", &["late"]));
     assert_write_fails(&cluster, "late", "cannot be decoded, and is kept");
+    let pause = run(&cluster.folders, "late", &["job", "pause", "parked"]);
+    assert!(text(&pause.stderr).contains("cannot be decoded"), "{}", text(&pause.stderr));
 
     late.stop();
     cluster.until_ready();
     cluster.write_all("client");
     assert_eq!(cluster.logs(&[]), vec![json!([3, 4, 5]); 12]);
+    let jobs = until_done(&cluster.folders, "client", &["job", "list", "parked", "--json"]);
+    assert!(jobs.contains(r#""high""#), "{jobs}");
     cluster.stop_all();
 }

@@ -1,4 +1,4 @@
-//! Refusal of workers before release 0.4.0, and the flags that nodes of that release expect.
+//! Capabilities of workers. No other module decides what a peer can do.
 //!
 //! Jobs work beside the previous release only. No node has to ask what such a peer can do: each field that this release adds
 //! has a default that means "as before". What earlier releases have stored stays readable in these ways:
@@ -15,39 +15,56 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::Request;
 
-/// Flag that all nodes since release 0.4.0 set. Nodes of that release read it as support for reservations.
+/// Ability of each worker since release 0.4.0, on which an owner relies.
+#[derive(Debug, Clone, Copy, derive_more::Display)]
+enum WorkerCapability {
+    #[display("takes no reserved jobs")]
+    Reservations,
+    #[display("does not name its options")]
+    NamedOptions,
+    #[display("waits without its id")]
+    IdentifiedWaits,
+}
+
+impl WorkerCapability {
+    /// Returns a capability without which a worker has made a call.
+    fn missing_in(request: &Request) -> Option<Self> {
+        match request {
+            Request::Pull(pull) if !pull.takes_reserved.0 => Some(Self::Reservations),
+            Request::Declare(declared)
+                if declared.options.is_some() && declared.named.is_empty() =>
+            {
+                Some(Self::NamedOptions)
+            }
+            Request::Empty => Some(Self::IdentifiedWaits),
+            _ => None,
+        }
+    }
+}
+
+/// Flag of the capability of reservations. This release always sets it, because nodes of release 0.4.0 read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct ReleaseFlag(bool);
+pub(crate) struct ReservationFlag(bool);
 
-impl ReleaseFlag {
+impl ReservationFlag {
     /// Returns the value for a request without the field.
     pub(crate) const fn absent() -> Self {
         Self(false)
     }
 }
 
-impl Default for ReleaseFlag {
+impl Default for ReservationFlag {
     fn default() -> Self {
         Self(true)
     }
 }
 
-/// Refuses a call that only a worker before release 0.4.0 makes. Its jobs stay, and go to other workers after its lease.
+/// Refuses the call of a worker that lacks a capability. Its jobs stay, and go to other workers after its lease.
 pub(crate) fn check_caller(queue: &str, request: &Request) -> Result<(), Error> {
-    let is_too_old = match request {
-        Request::Pull(pull) => pull.takes_reserved == ReleaseFlag::absent(),
-        Request::Declare(declared) => declared.options.is_some() && declared.named.is_empty(),
-        Request::Empty => true,
-        _ => false,
-    };
-    if !is_too_old {
-        return Ok(());
-    }
-
+    let Some(lack) = WorkerCapability::missing_in(request) else { return Ok(()) };
     Err(Error::Unsupported(format!(
-        "the queue {queue:?} refuses this worker, whose release of Macula is before 0.4.0. The jobs stay in the queue: \
-         upgrade all nodes to 0.4.0 first"
+        "the queue {queue:?} refuses this worker, which {lack}. The jobs stay in the queue: upgrade all nodes to 0.4.0 first"
     )))
 }
 

@@ -13,7 +13,7 @@ use macula_platform_entity::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::compat::ReleaseFlag;
+use crate::compat::ReservationFlag;
 use crate::cron::Cron;
 use crate::encoding::encoded_as_tuple;
 use crate::limits::{JOB_LEN_MAX, JOB_USER_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
@@ -236,8 +236,8 @@ pub(crate) struct JobPull {
     pub(crate) results: Vec<(JobClaim, AttemptEnd)>,
     pub(crate) slots: usize,
     pub(crate) takes_suspect: bool,
-    #[serde(default = "ReleaseFlag::absent")]
-    pub(crate) takes_reserved: ReleaseFlag,
+    #[serde(default = "ReservationFlag::absent")]
+    pub(crate) takes_reserved: ReservationFlag,
     /// Node of the worker.
     #[serde(default)]
     pub(crate) node: Option<NodeId>,
@@ -251,7 +251,7 @@ pub(crate) struct PullReply {
     pub(crate) closed: Vec<JobClaim>,
     pub(crate) jobs: Vec<(JobClaim, JobEntry)>,
     #[serde(default)]
-    pub(crate) reserves: ReleaseFlag,
+    pub(crate) reserves: ReservationFlag,
     /// Time for which the owner keeps the other ready jobs for other workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pause_ms: Option<u64>,

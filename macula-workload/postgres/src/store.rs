@@ -3,7 +3,7 @@
 //! Each operation is one statement, so a node that is paused holds no lock. A commit takes shared locks on its fences, for
 //! which a new owner waits. Each write enables warnings, since only a warning says that no standby has the commit.
 //!
-//! Nodes of all releases share these tables. If the database is Citus, the store creates [distributed ones](crate::citus) instead.
+//! All releases store their entities in these tables. If the database is Citus, the store creates [distributed ones](crate::citus) instead.
 
 use std::path::Path;
 use std::sync::Arc;

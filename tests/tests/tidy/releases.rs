@@ -6,9 +6,13 @@ use macula_tests::sources::{Source, none, sources};
 const OUTDATED_RELEASES: [&str; 4] = ["546fc10", "0.1.0", "0.2.0", "0.3.0"];
 
 /// Code of entities and jobs.
-const CHECKED_MODULES: [&str; 5] = [
+const CHECKED_MODULES: [&str; 9] = [
     "macula-platform/entity",
     "macula-platform/jobs",
+    "macula-workload/cli/src/commands/entity",
+    "macula-workload/cli/src/commands/job",
+    "macula-workload/operations/src/admin/op/entity",
+    "macula-workload/operations/src/admin/op/job",
     "macula-workload/postgres",
     "macula-workload/src/entity",
     "macula-workload/src/job",

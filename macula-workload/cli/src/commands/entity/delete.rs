@@ -190,7 +190,7 @@ fn delete_finally(
     Response::<EntityEraseResult>::new(result)?.print_unless(failure, target, |_| verdict)
 }
 
-/// Sends a request that nodes up to release 0.3.0 do not know.
+/// Sends a request that the node may be too old to know.
 fn send(target: &TargetArgs, request: &AdminRequest) -> Result<Value, CommandFailure> {
     request.send(&socket(target)?).map_err(|error| request_failure(target, legacy::explain(error)))
 }

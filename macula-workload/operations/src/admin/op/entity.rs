@@ -61,7 +61,7 @@ pub struct EntityKindStatus {
     pub hosts: Vec<EntityHostStatus>,
     /// Number of the 128 shards that have no owner.
     pub free_shards: usize,
-    /// Names of the labels of the kind. Release 0.3.0 reports none.
+    /// Names of the labels of the kind.
     #[serde(default)]
     pub labels: Vec<String>,
     /// Number of entities in the memory of this node.

@@ -41,7 +41,7 @@ pub struct EntityData {
     pub state: Value,
     /// True if no state is stored. A volatile kind stores none, whatever its entities have in memory.
     pub has_default_state: bool,
-    /// Length of the stored state without the entries of its collections; null on release 0.3.0.
+    /// Length of the stored state without the entries of its collections.
     pub state_bytes: Option<usize>,
     /// Logs and maps to which the state refers.
     #[serde(default)]

@@ -5,8 +5,8 @@ use macula_tests::sources::{Source, none, sources};
 /// Releases before the previous one.
 const OUTDATED_RELEASES: [&str; 4] = ["546fc10", "0.1.0", "0.2.0", "0.3.0"];
 
-/// Code of entities and jobs.
-const CHECKED_MODULES: [&str; 9] = [
+/// Beginnings of the paths of the code of entities and jobs.
+const CHECKED_PATHS: [&str; 9] = [
     "macula-platform/entity",
     "macula-platform/jobs",
     "macula-workload/cli/src/commands/entity",
@@ -42,7 +42,7 @@ fn names_outdated_release(line: &str) -> bool {
 fn entities_and_jobs_name_no_outdated_release() {
     let mut violations = Vec::new();
     for source in sources() {
-        let is_checked = CHECKED_MODULES.iter().any(|module| source.is_in(module));
+        let is_checked = CHECKED_PATHS.iter().any(|path| source.path.starts_with(path));
         if !is_checked || may_name_outdated_release(&source) {
             continue;
         }

@@ -50,7 +50,7 @@ use condition::{HostCondition, HostObstacle, HostOperation};
 use followed::FollowedEntities;
 use missed::MissedNotices;
 use pacers::CallPacers;
-use queue_list::QueueListCache;
+use queue_list::SenderListCache;
 use session::CallSessions;
 
 /// Receiver of the messages that entities publish.
@@ -108,7 +108,7 @@ pub(crate) struct Shared {
     /// Lock for changes of queues without a host, which would otherwise take each other's epochs away.
     pub(crate) unhosted_changes: tokio::sync::Mutex<()>,
     pub(crate) job_output: RwLock<Option<Arc<dyn JobOutputSource>>>,
-    queue_list: QueueListCache,
+    queue_list: SenderListCache,
     pub(crate) outboxes: CallOutboxes,
     pub(crate) batches: ServedBatches,
     pub(crate) pacers: CallPacers,
@@ -232,7 +232,7 @@ impl EntityRuntimeInternals for EntityRuntime {
             job_serial: SeededRng::from_seed(parts.client).next_u64().into(),
             unhosted_changes: tokio::sync::Mutex::default(),
             job_output: RwLock::default(),
-            queue_list: QueueListCache::default(),
+            queue_list: SenderListCache::default(),
             outboxes: CallOutboxes::default(),
             batches: ServedBatches::new(parts.client),
             pacers: CallPacers::default(),

@@ -15,7 +15,7 @@ use crate::job::{Job, describe};
 use crate::operator::QueueRef;
 use crate::rows::encode;
 use crate::status::{JobState, StoredJob};
-use crate::waiters::{self, AwaitedJob};
+use crate::waiters::{self, AwaitedEnd};
 
 /// Way in which a job has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,15 +99,21 @@ impl<T: Send + 'static> IntoFuture for ResultWait<T> {
                 )));
             };
             match job? {
-                AwaitedJob::Ended(job) => self.outcome(*job),
-                AwaitedJob::Dropped => Ok(JobOutcome::Dropped),
-                AwaitedJob::Unknown => Ok(JobOutcome::NotFound),
+                AwaitedEnd::Ended(job) => self.outcome(*job),
+                AwaitedEnd::Dropped => Ok(JobOutcome::Dropped),
+                AwaitedEnd::Unknown => Ok(JobOutcome::NotFound),
             }
         })
     }
 }
 
-async fn until_ended(queue: &QueueRef, id: &str) -> Result<AwaitedJob, Error> {
+impl arrival::JobAnswer for AwaitedEnd {
+    fn is_missing(&self) -> bool {
+        !matches!(self, Self::Ended(_))
+    }
+}
+
+async fn until_ended(queue: &QueueRef, id: &str) -> Result<AwaitedEnd, Error> {
     let number = queue.number_of(id)?;
     let to = address(None, &queue.name)?;
     let wait = || waiters::until_answered(&queue.jobs, to.clone(), number);

@@ -13,7 +13,6 @@ use macula_platform_entity::{
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use crate::arrival::JobAnswer;
 use crate::client::Jobs;
 use crate::limits::AWAITED_JOBS_MAX;
 use crate::rows::encode;
@@ -26,21 +25,15 @@ const PAUSE_US: u64 = 20;
 /// Time after which a question is repeated that no owner has answered.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-type WaitAnswer = Result<AwaitedJob, Error>;
+type WaitAnswer = Result<AwaitedEnd, Error>;
 
 /// Answer of a queue for a job that neither waits nor runs.
 #[derive(Debug, Clone)]
-pub(crate) enum AwaitedJob {
+pub(crate) enum AwaitedEnd {
     Ended(Box<StoredJob>),
     /// The queue lacks the job, and may have dropped its result for lack of space.
     Dropped,
     Unknown,
-}
-
-impl JobAnswer for AwaitedJob {
-    fn is_missing(&self) -> bool {
-        !matches!(self, Self::Ended(_))
-    }
 }
 
 /// Awaited jobs of one queue. The value exists while a task asks for them.
@@ -188,9 +181,9 @@ impl JobEndWatcher {
                 for EndedJob { number, job, is_dropped } in jobs {
                     open.retain(|other| *other != number);
                     let answer = job.map(|job| match job {
-                        Some(job) => AwaitedJob::Ended(Box::new(job)),
-                        None if is_dropped => AwaitedJob::Dropped,
-                        None => AwaitedJob::Unknown,
+                        Some(job) => AwaitedEnd::Ended(Box::new(job)),
+                        None if is_dropped => AwaitedEnd::Dropped,
+                        None => AwaitedEnd::Unknown,
                     });
                     self.answer(number, answer);
                 }

@@ -36,15 +36,15 @@ const FOREIGN_QUEUES_MAX: usize = 256;
 
 /// Latest list of a node.
 #[derive(Debug, Default)]
-pub(crate) struct QueueListCache {
+pub(crate) struct SenderListCache {
     /// Lock for the read, which concurrent deletions share.
     reading: tokio::sync::Mutex<()>,
-    latest: Mutex<Option<Arc<QueueList>>>,
+    latest: Mutex<Option<Arc<SenderList>>>,
     has_warned: AtomicBool,
 }
 
 #[derive(Debug)]
-struct QueueList {
+struct SenderList {
     /// Wall clock at the beginning of the read.
     read_at: Duration,
     /// Revision at which the store was chosen.
@@ -53,7 +53,7 @@ struct QueueList {
     queues: BTreeMap<EntityAddress, Option<QueueSenders>>,
 }
 
-impl QueueListCache {
+impl SenderListCache {
     /// Reads the list, unless a recent one is there.
     pub(super) async fn refresh(
         &self,
@@ -63,7 +63,7 @@ impl QueueListCache {
     ) -> Result<(), Error> {
         let wanted_at = TokioClock.since_epoch();
         let _reading = self.reading.lock().await;
-        let is_recent = |list: &Arc<QueueList>| {
+        let is_recent = |list: &Arc<SenderList>| {
             list.store == chosen && list.read_at.abs_diff(wanted_at) < AGE_MAX
         };
         if self.latest.lock().as_ref().is_some_and(is_recent) {
@@ -72,7 +72,7 @@ impl QueueListCache {
 
         let store = stores.open_marked(marker).await?;
         let read_at = TokioClock.since_epoch();
-        let mut list = QueueList { read_at, store: chosen, queues: BTreeMap::new() };
+        let mut list = SenderList { read_at, store: chosen, queues: BTreeMap::new() };
         // A message may become a job meanwhile, so the messages are read first.
         let messages = read_messages(&*store).await?;
         list.read_states(&*store).await?;
@@ -132,7 +132,7 @@ impl QueueListCache {
     }
 }
 
-impl QueueList {
+impl SenderList {
     async fn read_states(&mut self, store: &dyn EntityStore) -> Result<(), Error> {
         let states = rows::states(QUEUE_KIND);
         let visit = |key: &str, row: &Bytes| {

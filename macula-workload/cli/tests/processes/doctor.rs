@@ -184,11 +184,7 @@ fn doctor_names_each_secret_file_that_others_can_read_or_change() {
         command
     };
     // The file of the database has no URL.
-    finds(
-        command(),
-        "database",
-        if cfg!(feature = "postgres") { "invalid" } else { "not checked" },
-    );
+    finds(command(), "database", "invalid");
     for name in added.into_iter().chain(["node.key", "realm.key"]) {
         for mode in [0o604, 0o620] {
             set_mode(name, mode);

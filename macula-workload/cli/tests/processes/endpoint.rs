@@ -203,7 +203,11 @@ fn public_metrics_over_plain_http_expose_nothing_else() {
 fn endpoint_answers_every_operation_of_openapi_document() {
     let folders = Folders::new("endpoint-document");
     let a = folders.init("a", None);
-    let a = Running::start(&folders, "a", a);
+    // In a cluster that has never had a host of entities, each repair would wait for one.
+    let mut host =
+        macula(&["run", "--host-bench-entities", "--config", &folders.configuration("a")]);
+    host.args(["--set", "transport.listen=127.0.0.1:0", "--set", "admin.listen=127.0.0.1:0"]);
+    let a = Running::run(host, a);
     let endpoint = Endpoint::of(&folders, "a");
     let put = endpoint.change("PUT", "/api/v1/kv/a/b", &json!({ "value": "1" }));
     assert_eq!(put.status, 200, "{}", put.body);

@@ -81,6 +81,9 @@ impl EntityRuntime {
 
     async fn repair_once(&self, to: &EntityAddress, repair: EntityRepair) -> Result<usize, Error> {
         let table = self.read_table().await?;
+        if repair == EntityRepair::Erase {
+            table.check_hosts("a final deletion")?;
+        }
         if let Some(count) = self.repair_unhosted(&table, to, &repair).await? {
             return Ok(count);
         }

@@ -100,6 +100,9 @@ async fn call_is_not_sent_to_an_outdated_owner() {
     let error = call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable(_)), "{error:?}");
     assert_names_host(&error);
+
+    let error = cluster.caller.repair(&address("a"), EntityRepair::Erase).await.unwrap_err();
+    assert!(matches!(error, Error::Conflict(_)), "{error:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -162,7 +162,9 @@ fn delete_finally(
         verdict = format!("{verdict} and the jobs of {}", count(queues.len(), "queue", "queues"));
     }
     if finished && !is_single && !target.json {
-        print_stderr("the jobs of all matching entities are gone, also of those that had expired");
+        print_stderr(
+            "the jobs of all matching entities are gone, also of those that had expired. Only a job without a report that a release before 0.4.0 has stored names no entity, and stays",
+        );
     }
 
     let mut problem = None;

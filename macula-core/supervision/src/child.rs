@@ -1,24 +1,24 @@
 //! Specs of children, and how a child of any kind is started.
 
+use std::any::Any;
 use std::fmt::Debug;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use ractor::ActorCell;
+use ractor::{ActorCell, SpawnErr};
 use tokio::sync::oneshot;
 
 use crate::driver::InputQueue;
 use crate::path::{ChildId, Path};
 use crate::worker::catch_panic;
 
-use super::context::SharedTreeContext;
-use super::exit::ExitReason;
+use super::context::{SharedTreeContext, TreeEnvironment};
+use super::exit::{ExitReason, Ignore};
 use super::guard::{ExitGuard, ExitListener};
 use super::policy::{ChildPolicy, Intensity, SupervisorFlags};
-use super::proto::{Input, Spec};
-use super::record::ChildRecord;
+use super::proto::{Input, Spec, StopPlan};
+use super::record::{ChildRecord, NameSlot};
 
 /// Argument of a child's start function.
 #[derive(Debug, Clone)]
@@ -126,7 +126,19 @@ pub trait ChildSpecInternals {
 
     /// Returns true if the code gives a worker an intensity of its own.
     fn has_intensity(&self) -> bool;
+
+    /// Registers a name for a worker before its first start, and keeps it until the worker is removed or the spec is dropped.
+    ///
+    /// `register` must not block, and its error is the reason of a failed start.
+    fn with_name(
+        self,
+        register: impl Fn(&TreeEnvironment, &Path) -> NameRegistration + Send + Sync + 'static,
+    ) -> Self;
 }
+
+/// Value whose drop withdraws a name, or the reason why the name was not registered.
+#[doc(hidden)]
+pub type NameRegistration = Result<Box<dyn Any + Send>, ExitReason>;
 
 impl ChildSpecInternals for ChildSpec {
     fn on_program_runtime(self) -> Self {
@@ -142,6 +154,23 @@ impl ChildSpecInternals for ChildSpec {
 
     fn has_intensity(&self) -> bool {
         self.launcher.intensity().is_some()
+    }
+
+    fn with_name(
+        self,
+        register: impl Fn(&TreeEnvironment, &Path) -> NameRegistration + Send + Sync + 'static,
+    ) -> Self {
+        let slot = Arc::new(NameSlot::default());
+        self.wrap_start(move |launcher, request| {
+            if slot.lock().is_none() {
+                match call_user(|| register(&request.tree.environment, &request.path)) {
+                    Ok(registration) => *slot.lock() = Some(registration),
+                    Err(reason) => return Box::pin(std::future::ready(Err(reason))),
+                }
+                launcher.record().note_name(Arc::downgrade(&slot));
+            }
+            launcher.start(request)
+        })
     }
 }
 
@@ -163,6 +192,11 @@ pub(super) trait StartChild: Send + Sync {
 
     /// Returns `true` if a failed first start is retried.
     fn retries_first_start(&self) -> bool {
+        false
+    }
+
+    /// Returns `true` if the restart of a sibling never takes the child along.
+    fn is_independent(&self) -> bool {
         false
     }
 
@@ -205,13 +239,12 @@ pub(super) struct RunningChild {
 }
 
 impl RunningChild {
-    /// Stops the child. A worker has `finish_within` for the work that it has accepted.
-    pub(super) fn stop(&self, finish_within: Duration) {
+    pub(super) fn stop(&self, plan: StopPlan) {
         if let Some(inputs) = &self.inputs {
             return inputs.push_unbounded(Input::Stop(ExitReason::Shutdown));
         }
         let guard = self.guard.upgrade();
-        if !guard.is_some_and(|guard| guard.end.child().stop_gracefully(finish_within)) {
+        if !guard.is_some_and(|guard| guard.end.child().stop_gracefully(plan)) {
             self.cell.stop(Some("shutdown".to_owned()));
         }
     }
@@ -223,6 +256,36 @@ impl RunningChild {
             None => self.cell.kill(),
         }
     }
+}
+
+/// Spawns the ractor actor of a worker. Returns `None` if the actor declines to run.
+///
+/// The actor holds `guard` too. The incarnation must not end before the reason of a failed start is recorded.
+pub(super) async fn spawn_guarded(
+    spawn: impl Future<Output = Result<ActorCell, SpawnErr>>,
+    guard: Arc<ExitGuard>,
+    cancel: oneshot::Receiver<ExitReason>,
+) -> Result<Option<RunningChild>, ExitReason> {
+    let end = Arc::clone(&guard.end);
+    let failure = tokio::select! {
+        biased;
+        spawned = spawn => match spawned {
+            Ok(cell) => return Ok(Some(RunningChild { cell, guard: Arc::downgrade(&guard), inputs: None })),
+            Err(SpawnErr::StartupFailed(error)) if error.is::<Ignore>() => Ok(None),
+            Err(SpawnErr::StartupFailed(_)) => Err(end.reason().unwrap_or(ExitReason::Killed)),
+            Err(error) => Err(ExitReason::from_error(&error)),
+        },
+        reason = cancel => Err(reason.unwrap_or(ExitReason::Cancelled)),
+    };
+
+    if let Err(reason) = &failure {
+        end.record(reason.clone());
+    }
+    drop(guard);
+
+    // The start has failed only when everything that it started has ended.
+    end.wait().await;
+    failure
 }
 
 /// Calls a user's function for a start. A panic is a failed start.
@@ -255,6 +318,10 @@ impl StartChild for WrappedLaunch {
 
     fn retries_first_start(&self) -> bool {
         self.launcher.retries_first_start()
+    }
+
+    fn is_independent(&self) -> bool {
+        self.launcher.is_independent()
     }
 
     fn children(&self) -> &[ChildSpec] {

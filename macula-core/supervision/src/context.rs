@@ -1,11 +1,13 @@
 //! The context that all actors of one tree share.
 
+use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{Mutex, RwLock};
+use ractor::{ActorCell, ActorStatus};
 use tokio::sync::broadcast;
 
 use crate::clock::{Clock, TokioClock, millis};
@@ -20,6 +22,7 @@ use super::exit::ExitReason;
 use super::guard::StopReasonMonitor;
 use super::overrides::Overrides;
 use super::proto::ReportContext;
+use super::record::{Availability, ChildStatus};
 use super::supervisor::SupervisorRecord;
 
 /// Maximum number of events that a receiver may be behind. A slower one loses the oldest, and
@@ -50,6 +53,8 @@ pub struct TreeEnvironment {
     pub workload: Option<Path>,
     /// Runtime of the program, if the tree starts on another one.
     pub program: Option<tokio::runtime::Handle>,
+    /// Table in which the node serves actors to other nodes. A higher crate has its type.
+    pub services: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 /// Message variant of a published crash report. Programs construct [`Event`] and [`CrashReport`], so neither can get a field.
@@ -76,6 +81,8 @@ pub(super) struct SharedTreeContext {
     pub(super) overrides: RwLock<Arc<Overrides>>,
     entropy: Mutex<SeededRng>,
     supervisors: Mutex<BTreeMap<Path, Arc<SupervisorRecord>>>,
+    /// Stable references of removed workers that may still have their names in ractor's registry.
+    ending_references: Mutex<Vec<ActorCell>>,
     /// True once all children of the root have started.
     is_started: AtomicBool,
     /// True once the creator of the tree has requested its stop, or the tree has ended.
@@ -115,6 +122,7 @@ impl SharedTreeContext {
             overrides: RwLock::new(Arc::new(options.overrides)),
             entropy: Mutex::new(options.entropy.unwrap_or_else(SeededRng::from_process)),
             supervisors: Mutex::new(BTreeMap::new()),
+            ending_references: Mutex::default(),
             is_started: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
         }))
@@ -143,13 +151,31 @@ impl SharedTreeContext {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
+    /// Notes stable references that are ending. ractor frees a name only in the task of its actor.
+    pub(super) fn note_ending_references(&self, references: Vec<ActorCell>) {
+        let mut ending = self.ending_references.lock();
+        ending.extend(references);
+        ending.retain(|actor| {
+            actor.get_name().is_some() && actor.get_status() != ActorStatus::Stopped
+        });
+    }
+
+    /// Waits until the references that are ending now have freed their names.
+    pub(super) async fn wait_for_ending_references(&self) {
+        let ending = self.ending_references.lock().clone();
+        for reference in ending {
+            // A wait without a time limit cannot fail.
+            reference.wait(None).await.ok();
+        }
+    }
+
     /// Returns false for the actors of a node's lower tiers.
     pub(super) fn is_of_program(&self, path: &Path) -> bool {
         self.environment.workload.is_none() || self.is_workload(path)
     }
 
     /// Logs the messages that are left at the end of an actor. Those of a node's own actors are only events.
-    pub(super) fn log_dead_letters(&self, path: &Path, count: u64) {
+    fn log_dead_letters(&self, path: &Path, count: u64) {
         if !self.is_of_program(path) {
             return;
         }
@@ -166,7 +192,7 @@ impl SharedTreeContext {
     }
 
     /// Logs the first of the messages that are dropped one by one.
-    pub(super) fn log_first_dead_letter(&self, path: &Path, reason: DeadLetterReason) {
+    fn log_first_dead_letter(&self, path: &Path, reason: DeadLetterReason) {
         if !self.is_of_program(path) {
             return;
         }
@@ -174,7 +200,7 @@ impl SharedTreeContext {
         match reason {
             DeadLetterReason::Overflow => tracing::warn!(
                 %path,
-                "dropped a message of a full mailbox; further ones of this incarnation are only counted"
+                "dropped a message, because the actor is too slow or the caller has given up; further ones of this incarnation are only counted"
             ),
             DeadLetterReason::Ended => tracing::warn!(
                 %path,
@@ -341,5 +367,45 @@ impl TreePosition {
     pub(super) fn with_tree(&self) -> Option<(Path, Arc<SharedTreeContext>)> {
         let (path, tree) = self.0.get()?;
         Some((path.clone(), tree.upgrade()?))
+    }
+
+    /// Returns true for a child of the tree with this id.
+    pub(super) fn is_in_tree(&self, tree: u64) -> bool {
+        self.with_tree().is_some_and(|(_, own)| own.id == tree)
+    }
+
+    /// Returns true if the child with this availability cannot run again.
+    pub(super) fn has_ended_for_good(&self, availability: Availability) -> bool {
+        match availability {
+            Availability::Gone => true,
+            Availability::Down => self.with_tree().is_none_or(|(_, tree)| tree.is_stopping()),
+            Availability::Unborn | Availability::Up | Availability::Restarting => false,
+        }
+    }
+
+    /// Returns the outcome of a wait for a start after `incarnation`, which goes on while a request can start the child.
+    pub(super) fn revival(&self, status: ChildStatus, incarnation: u64) -> Option<Option<u64>> {
+        let started = status.start_after(incarnation)?;
+        (started.is_some() || self.has_ended_for_good(status.presence)).then_some(started)
+    }
+
+    /// Reports one of possibly very many dropped messages. Only the first one of an incarnation is logged.
+    pub(super) fn report_dead_letter(&self, reason: DeadLetterReason, is_first: bool) {
+        let Some((path, tree)) = self.with_tree() else { return };
+        if is_first {
+            tree.log_first_dead_letter(&path, reason);
+        }
+        tree.publish(path, 0, TreeEventKind::DeadLetters { count: 1, reason });
+    }
+
+    /// Reports the messages that were left at the end of the child, if there are any.
+    pub(super) fn report_dead_letters(&self, count: u64) {
+        let Some((path, tree)) = self.with_tree().filter(|_| count > 0) else { return };
+        tree.log_dead_letters(&path, count);
+        tree.publish(
+            path,
+            0,
+            TreeEventKind::DeadLetters { count, reason: DeadLetterReason::Ended },
+        );
     }
 }

@@ -109,8 +109,11 @@ mod table {
         path::InvalidId { _ => Invalid }
         ExitReason { _ => Failed }
         ActorCallError + may_have_run {
-            Self::Full { .. } => Overloaded,
-            Self::Unavailable(_) => Unavailable,
+            Self::Full { .. } | Self::Behind => Overloaded,
+            Self::Unavailable(_) | Self::StartFailed => Unavailable,
+            Self::OwnHandler => Invalid,
+            Self::ChildrenMax(_) => Full,
+            Self::Failed => Failed,
             Self::Timeout(_) | Self::NoReply => Unknown,
         }
         AdminError + may_have_run {

@@ -14,7 +14,7 @@ use super::proto::{LifecycleChange, ReportContext};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeadLetterReason {
-    /// The mailbox was full, and dropped its oldest message or that of a stable reference.
+    /// The actor was too slow: its full mailbox dropped the oldest message, or a call could not be answered in time.
     Overflow,
     /// The actor ended before it handled the messages.
     Ended,

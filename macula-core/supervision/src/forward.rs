@@ -2,21 +2,22 @@
 
 pub(crate) mod plain;
 
-use std::any::Any;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use ractor::{ActorCell, ActorRef, MessagingErr};
+use ractor::{ActorCell, ActorRef};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
+use tokio::time::sleep;
 
 use crate::blocking::as_actor;
-use crate::event::DeadLetterReason;
 use crate::guard::{ExitGuard, LinkedTaskGuard};
-use crate::worker::{WorkerRecord, watched};
+use crate::source::{ItemsAtStop, forward_items};
+use crate::worker::{OwnedWork, watched};
 
 /// Methods that turn the results of calls and the items of sequences into messages of an actor.
 ///
@@ -73,7 +74,7 @@ pub trait ActorRefExt<M>: sealed::Sealed {
     ///
     /// The next item is read when the actor has handled the previous one, and not after a crash. So a slow actor slows
     /// the sequence down. An actor without a supervisor of this crate gets the items as they come. The end of the
-    /// sequence sends no message.
+    /// sequence sends no message. A graceful stop reads up to 128 items that are ready, and then drops the sequence.
     ///
     /// The returned handle ends the sequence. Dropping the handle has no effect.
     ///
@@ -88,6 +89,37 @@ pub trait ActorRefExt<M>: sealed::Sealed {
     ) -> AbortHandle
     where
         S: Stream + Send + 'static;
+
+    /// As [`pipe`](Self::pipe), for a future that only waits, such as a long poll. A stop drops the future at once.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    fn pipe_until_stop<F>(
+        &self,
+        future: F,
+        message: impl FnOnce(F::Output) -> M + Send + 'static,
+    ) -> AbortHandle
+    where
+        F: IntoFuture<IntoFuture: Send + 'static>;
+
+    /// Sends a message after a delay. Unlike ractor's `send_after`, the timer is freed at the end of the incarnation.
+    ///
+    /// The returned handle cancels the timer. Dropping the handle has no effect.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    fn after(&self, delay: Duration, message: M) -> AbortHandle;
+
+    /// Sends a message again and again, with a pause after each handler, until the actor is asked to stop.
+    ///
+    /// Unlike those of ractor's `send_interval`, the ticks of a worker never pile up. The returned handle cancels the timer.
+    ///
+    /// # Panics
+    ///
+    /// Outside of a Tokio runtime.
+    fn every(&self, pause: Duration, message: impl FnMut() -> M + Send + 'static) -> AbortHandle;
 }
 
 impl<M: ractor::Message> ActorRefExt<M> for ActorRef<M> {
@@ -110,23 +142,46 @@ impl<M: ractor::Message> ActorRefExt<M> for ActorRef<M> {
     where
         S: Stream + Send + 'static,
     {
-        forward(self, items.map(message).boxed())
+        forward(self, items.map(message).boxed(), ItemsAtStop::Ready)
+    }
+
+    fn pipe_until_stop<F>(
+        &self,
+        future: F,
+        message: impl FnOnce(F::Output) -> M + Send + 'static,
+    ) -> AbortHandle
+    where
+        F: IntoFuture<IntoFuture: Send + 'static>,
+    {
+        forward(self, future.into_future().map(message).into_stream().boxed(), ItemsAtStop::Ready)
+    }
+
+    fn after(&self, delay: Duration, message: M) -> AbortHandle {
+        forward(self, sleep(delay).map(|()| message).into_stream().boxed(), ItemsAtStop::None)
+    }
+
+    fn every(
+        &self,
+        pause: Duration,
+        mut message: impl FnMut() -> M + Send + 'static,
+    ) -> AbortHandle {
+        let ticks = stream::repeat(pause).then(sleep).map(move |()| message());
+        forward(self, ticks.boxed(), ItemsAtStop::None)
     }
 }
 
 fn pipe<M: ractor::Message>(actor: &ActorRef<M>, message: BoxFuture<'static, M>) -> AbortHandle {
     let guard = ExitGuard::of(actor.get_id().pid());
-    let record = guard.as_deref().and_then(record_of::<M>);
-    let hold = record.as_ref().map(WorkerRecord::hold_stop);
+    let owned = guard.as_deref().and_then(OwnedWork::pipe);
 
     let receiver = actor.clone();
     let work = async move {
-        if let Err(MessagingErr::SendErr(message)) = receiver.send_message(message.await)
-            && let Some(record) = record
-        {
-            record.discard_one(message, DeadLetterReason::Ended);
+        let message = message.await;
+        match owned {
+            Some(owned) => owned.send_result(&receiver, message),
+            // A plain actor that has ended counts no messages.
+            None => drop(receiver.send_message(message)),
         }
-        drop(hold);
     };
     spawn_for(actor.get_cell(), guard, Box::pin(work))
 }
@@ -134,41 +189,17 @@ fn pipe<M: ractor::Message>(actor: &ActorRef<M>, message: BoxFuture<'static, M>)
 fn forward<M: ractor::Message>(
     actor: &ActorRef<M>,
     messages: BoxStream<'static, M>,
+    at_stop: ItemsAtStop,
 ) -> AbortHandle {
     let guard = ExitGuard::of(actor.get_id().pid());
-    let work = match guard.as_deref().and_then(record_of) {
-        Some(record) => forward_to_worker(record, messages).boxed(),
+    let work = match guard.as_deref().and_then(OwnedWork::source) {
+        Some(owned) => forward_items(owned, messages, at_stop).boxed(),
         None => {
             let actor = actor.clone();
             async move { plain::forward(&actor, messages).await }.boxed()
         }
     };
     spawn_for(actor.get_cell(), guard, work)
-}
-
-async fn forward_to_worker<M>(record: Arc<WorkerRecord<M>>, mut messages: BoxStream<'static, M>) {
-    let mut hold = None;
-    loop {
-        // The next read acknowledges an item of a subscription. So a stop waits until the sequence has nothing ready.
-        let next = std::future::poll_fn(|context| {
-            let next = messages.poll_next_unpin(context);
-            if next.is_pending() {
-                hold = None;
-            }
-            next
-        });
-        let Some(message) = next.await else { return };
-
-        hold.get_or_insert_with(|| record.hold_stop());
-        if record.send_item(message).await.is_err() {
-            return;
-        }
-    }
-}
-
-fn record_of<M: ractor::Message>(guard: &ExitGuard) -> Option<Arc<WorkerRecord<M>>> {
-    let record: Arc<dyn Any + Send + Sync> = guard.end.child();
-    record.downcast().ok()
 }
 
 /// Work that belongs to an incarnation. Fields drop in order, so the incarnation ends after the work.
@@ -178,7 +209,8 @@ struct ActorTask {
     _linked: Option<LinkedTaskGuard>,
 }
 
-fn spawn_for(
+/// Runs work in a task that ends with an actor. A panic of the work is a failure of that actor.
+pub(crate) fn spawn_for(
     actor: ActorCell,
     guard: Option<Arc<ExitGuard>>,
     work: BoxFuture<'static, ()>,

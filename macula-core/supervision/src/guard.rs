@@ -111,7 +111,7 @@ impl ExitState {
         let mut exit = self.exit.lock();
         exit.text_pending = false;
         let nested = exit.nested_failure.take().map(|failure| *failure);
-        exit.reason.get_or_insert_with(|| context.exit_reason(text, nested));
+        exit.reason.get_or_insert_with(|| context.exit_reason(&self.path, text, nested));
         drop(exit);
         self.notify();
     }
@@ -313,6 +313,13 @@ impl ExitGuard {
             && let Some(actor) = self.cell.get()
         {
             actor.kill();
+        }
+    }
+
+    /// Kills the running actor with a number in ractor.
+    pub(super) fn kill(pid: u64) {
+        if let Some(guard) = Self::of(pid) {
+            guard.kill_actor(None);
         }
     }
 

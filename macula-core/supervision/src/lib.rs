@@ -31,52 +31,39 @@
 //!
 //! # Actors
 //!
-//! Any actor of [`ractor`], which this crate re-exports, can be a child. [`Worker::split`] returns the child and its
-//! [`Handle`]. Unlike an `ActorRef`, the handle reaches each new *incarnation*: the actor from one start to its exit.
+//! [`#[actor]`](macro@actor) makes an actor of a struct with methods. [`Worker::split`] returns the child and its handle,
+//! which reaches each new *incarnation*: the actor from one start to its exit.
 //!
 //! ```
-//! use macula_supervision::ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
-//! use macula_supervision::{Supervisor, TreeOptions, Worker};
+//! use macula_supervision::{Supervisor, TreeOptions, actor};
 //!
-//! struct Tickets;
-//!
-//! enum Msg {
-//!     Next(RpcReplyPort<u32>),
-//!     Fail,
+//! #[derive(Default)]
+//! struct Tickets {
+//!     last: u32,
 //! }
 //!
-//! impl Actor for Tickets {
-//!     type Msg = Msg;
-//!     type State = u32;
-//!     type Arguments = ();
-//!
-//!     async fn pre_start(&self, _: ActorRef<Msg>, (): ()) -> Result<u32, ActorProcessingErr> {
-//!         Ok(0)
-//!     }
-//!
-//!     async fn handle(
-//!         &self, _: ActorRef<Msg>, message: Msg, last: &mut u32,
-//!     ) -> Result<(), ActorProcessingErr> {
-//!         let Msg::Next(reply) = message else { return Err("asked to fail".into()) };
-//!         *last += 1;
-//!         reply.send(*last).ok(); // the caller may have gone
-//!         Ok(())
+//! #[actor]
+//! impl Tickets {
+//!     async fn next(&mut self) -> u32 {
+//!         self.last += 1;
+//!         self.last
 //!     }
 //! }
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let (child, tickets) = Worker::new("tickets", || (Tickets, ()))?.split();
+//!     let (child, tickets) = Tickets::worker("tickets")?.split();
 //!     let tree = Supervisor::new("root")?.child(child).start(TreeOptions::default()).await?;
-//!     assert_eq!(tickets.call(Msg::Next).await?, 1);
+//!     assert_eq!(tickets.next().await?, 1);
 //!
-//!     tickets.cast(Msg::Fail)?;
-//!     tickets.wait_restarted(1).await; // the second incarnation has a new state
-//!     assert_eq!(tickets.call(Msg::Next).await?, 1);
+//!     tickets.kill_actor().await; // the second incarnation has a new state
+//!     assert_eq!(tickets.next().await?, 1);
 //!     tree.stop().await;
 //!     Ok(())
 //! }
 //! ```
+//!
+//! Any hand-written actor of [`ractor`], which this crate re-exports, can be a child too: see [`Worker::new`].
 //!
 //! # Worker pools and shared state
 //!
@@ -183,6 +170,7 @@
 
 // Design decisions: `docs/design.md#supervision`, `docs/design.md#crates-configuration-and-clocks`.
 
+pub mod actor;
 pub mod backoff;
 mod blocking;
 mod child;
@@ -212,7 +200,9 @@ pub mod proto;
 mod ractor_features;
 pub mod random;
 mod record;
+mod source;
 mod state;
+mod stop_signal;
 pub mod stopping;
 mod supervisor;
 mod task;
@@ -224,6 +214,8 @@ mod wake_up;
 mod watchdog;
 mod worker;
 
+#[doc(inline)]
+pub use macula_macros::actor;
 pub use ractor;
 
 pub use child::{ChildSpec, StartContext};
@@ -246,19 +238,22 @@ pub use pool::{POOL_WORKERS_MAX, PoolError, PoolHandle, WorkerPool};
 pub use proto::{ChildCounts, ChildInfo, ChildKey, ChildState, Target};
 pub use record::Availability;
 pub use state::{StateFn, with_state};
+pub use stop_signal::StopSignal;
 pub use supervisor::{
     Init, Observer, RunningTree, StartedChild, Supervisor, SupervisorHandle, TreeNode,
 };
 pub use task::{Task, TaskStream, TaskSupervisor, Tasks};
 pub use worker::adopted::AdoptedActor;
 pub use worker::thread_local::ThreadLocalWorker;
-pub use worker::{ActorCallError, Handle, RunTask, Start, TaskWorker, Worker};
+pub use worker::{
+    ActorCallError, Handle, RunTask, Start, Supervisable, TaskWorker, Worker, WorkerHandle,
+};
 
 // For the other tiers.
 #[doc(hidden)]
 pub use {
     blocking::{BlockingDetector, named_job},
-    child::ChildSpecInternals,
+    child::{ChildSpecInternals, NameRegistration},
     context::{TreeEnvironment, print_without_log},
     forward::plain::ForwardReceipt,
     handlers::{HandlerPermit, HandlerTasks},
@@ -266,7 +261,7 @@ pub use {
     ractor_features::{LocalMessage, PlainActor, selected_actor_impl},
     supervisor::{ObserverInternals, RunningTreeInternals, SupervisorInternals},
     watchdog::StopWatchdog,
-    worker::{HandleInternals, background, catch_panic, watched},
+    worker::{HandleInternals, RactorParts, WorkerLifecycle, background, catch_panic, watched},
 };
 
 #[cfg(test)]

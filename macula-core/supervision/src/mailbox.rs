@@ -6,6 +6,7 @@
 //! never handled.
 
 use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::record::Availability;
@@ -101,6 +102,65 @@ impl Default for Mailbox {
             absence: WhileRestarting::FailFast,
             call_timeout: Duration::from_secs(5),
         }
+    }
+}
+
+/// Mailbox of a worker, as a sender that can wait sees it.
+pub(super) trait SendTarget<M> {
+    /// Sends a message, and waits for nothing.
+    fn try_send(&mut self, message: M) -> Result<(), SendError<M>>;
+
+    /// Returns the configuration in effect.
+    fn mailbox(&self) -> Mailbox;
+
+    /// Waits until a message is taken out, or the actor starts or stops.
+    fn wait_capacity(&self) -> impl Future<Output = ()> + Send;
+
+    /// Waits until the actor runs, or will not run.
+    fn wait_started(&self) -> impl Future<Output = Option<u64>> + Send;
+}
+
+/// Sends a message, and waits as the mailbox is configured. One time limit covers all restarts meanwhile.
+pub(super) async fn send_waiting<M>(
+    mut target: impl SendTarget<M>,
+    message: M,
+) -> Result<(), SendError<M>> {
+    let Err(mut error) = target.try_send(message) else { return Ok(()) };
+    let Mailbox { absence, overflow, .. } = target.mailbox();
+    let bound = match absence {
+        WhileRestarting::Wait(bound) => bound,
+        WhileRestarting::FailFast | WhileRestarting::Stash(_) => Duration::ZERO,
+    };
+    let timeout = tokio::time::sleep(bound);
+    tokio::pin!(timeout);
+
+    loop {
+        match &error {
+            SendError::Full { .. } if overflow == Overflow::Wait => target.wait_capacity().await,
+            SendError::Unavailable {
+                presence: Availability::Restarting | Availability::Unborn,
+                ..
+            } if !bound.is_zero() => {
+                tokio::select! {
+                    biased;
+                    _ = target.wait_started() => {}
+                    () = &mut timeout => return Err(error),
+                }
+            }
+            SendError::Full { .. } | SendError::Unavailable { .. } => return Err(error),
+        }
+
+        error = match target.try_send(error.into_message()) {
+            Ok(()) => return Ok(()),
+            Err(error) => error,
+        };
+    }
+}
+
+/// Drops a message. A panic in its drop must not prevent the notification of the actor's end.
+pub(super) fn drop_message<T>(message: T) {
+    if catch_unwind(AssertUnwindSafe(|| drop(message))).is_err() {
+        tracing::error!("a message panicked while it was dropped");
     }
 }
 

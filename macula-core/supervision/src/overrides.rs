@@ -234,6 +234,14 @@ impl Overrides {
         self.policies.get(path).and_then(|own| own.liveness).unwrap_or(declared)
     }
 
+    /// Returns how the task at a path is stopped.
+    ///
+    /// The `shutdown` of a pattern is meant for actors, which end as soon as their work is done. A task that waits would use
+    /// all of that time. So only the task's own path changes it.
+    pub(crate) fn task_shutdown(&self, path: &Path, declared: Shutdown) -> Shutdown {
+        self.policies.get(path).and_then(|own| own.shutdown).unwrap_or(declared)
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.policies.is_empty() && self.backoffs.is_empty() && self.mailboxes.is_empty()
     }

@@ -4,7 +4,6 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use ractor::Actor;
 use tokio::sync::Mutex as AsyncMutex;
 
 use crate::path::{ChildId, InvalidId};
@@ -13,7 +12,7 @@ use super::child::ChildSpec;
 use super::error::AdminError;
 use super::policy::Strategy;
 use super::supervisor::{Supervisor, SupervisorHandle};
-use super::worker::{Handle, Worker};
+use super::worker::{Supervisable, Worker};
 
 /// Maximum number of partitions of one supervisor.
 pub const PARTITIONS_MAX: usize = 65_536;
@@ -70,13 +69,13 @@ type WorkerFactory<A> = dyn Fn(usize) -> Worker<A> + Send + Sync;
 /// ```
 ///
 /// On a node, import from `macula_workload::supervision`, and call `node.spawn_child(spec)` instead of starting a tree.
-pub struct PartitionSupervisor<A: Actor> {
+pub struct PartitionSupervisor<A: Supervisable> {
     supervisor: Supervisor,
     count: usize,
     make: Arc<WorkerFactory<A>>,
 }
 
-impl<A: Actor> std::fmt::Debug for PartitionSupervisor<A> {
+impl<A: Supervisable> std::fmt::Debug for PartitionSupervisor<A> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PartitionSupervisor")
             .field("supervisor", &self.supervisor)
@@ -85,7 +84,7 @@ impl<A: Actor> std::fmt::Debug for PartitionSupervisor<A> {
     }
 }
 
-impl<A: Actor> PartitionSupervisor<A> {
+impl<A: Supervisable> PartitionSupervisor<A> {
     /// Creates a supervisor of `count` partitions. `make` creates each from its number.
     ///
     /// The id that `make` gives its worker is replaced by the number.
@@ -133,7 +132,7 @@ impl<A: Actor> PartitionSupervisor<A> {
     }
 }
 
-fn partition<A: Actor>(make: &WorkerFactory<A>, index: usize) -> (ChildSpec, Handle<A::Msg>) {
+fn partition<A: Supervisable>(make: &WorkerFactory<A>, index: usize) -> (ChildSpec, A::Handle) {
     // Every number is a valid id.
     make(index).id(ChildId::unchecked(&index.to_string())).split()
 }
@@ -145,24 +144,24 @@ const fn check(count: usize) -> Result<(), PartitionError> {
     Ok(())
 }
 
-struct Shared<A: Actor> {
+struct Shared<A: Supervisable> {
     supervisor: SupervisorHandle,
-    handles: RwLock<Vec<Handle<A::Msg>>>,
+    handles: RwLock<Vec<A::Handle>>,
     /// Resizes are made one after the other.
     resizing: AsyncMutex<()>,
     make: Arc<WorkerFactory<A>>,
 }
 
 /// Handles to the partitions. Clones refer to the same partitions.
-pub struct Partitions<A: Actor>(Arc<Shared<A>>);
+pub struct Partitions<A: Supervisable>(Arc<Shared<A>>);
 
-impl<A: Actor> Clone for Partitions<A> {
+impl<A: Supervisable> Clone for Partitions<A> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }
 }
 
-impl<A: Actor> std::fmt::Debug for Partitions<A> {
+impl<A: Supervisable> std::fmt::Debug for Partitions<A> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Partitions")
             .field("supervisor", &self.0.supervisor)
@@ -171,7 +170,7 @@ impl<A: Actor> std::fmt::Debug for Partitions<A> {
     }
 }
 
-impl<A: Actor> Partitions<A> {
+impl<A: Supervisable> Partitions<A> {
     /// Returns the number of partitions.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -190,7 +189,7 @@ impl<A: Actor> Partitions<A> {
     ///
     /// Never: there is always a partition.
     #[must_use]
-    pub fn route<K: Hash + ?Sized>(&self, key: &K) -> Handle<A::Msg> {
+    pub fn route<K: Hash + ?Sized>(&self, key: &K) -> A::Handle {
         let mut hasher = DefaultHasher::new();
         key.hash(&mut hasher);
 
@@ -205,7 +204,7 @@ impl<A: Actor> Partitions<A> {
 
     /// Returns the partition with a number.
     #[must_use]
-    pub fn get(&self, index: usize) -> Option<Handle<A::Msg>> {
+    pub fn get(&self, index: usize) -> Option<A::Handle> {
         self.0.handles.read().get(index).cloned()
     }
 

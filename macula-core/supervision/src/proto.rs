@@ -54,6 +54,7 @@ pub use messages::{
     FailureRow, Input, LifecycleChange, Output, ReportContext, Request, Spec, Target,
 };
 pub(crate) use settings::{ChildWork, GiveUpAction, SupervisorSettings};
+pub(crate) use stops::{StopKind, StopPlan};
 
 /// Time after a kill until a child is reported as stuck. A kill takes effect at the next await;
 /// only code that never awaits outlives it.
@@ -122,8 +123,8 @@ pub struct SupervisorMachine<P> {
     /// First child of the next batch of stops.
     wave: Option<ChildKey>,
     stop_order: StopOrder,
-    /// True if the parent stops this supervisor for a restart, or after a failure.
-    skips_accepted_work: bool,
+    /// Kind of the stop that the parent has requested. Without a request, the parent may restart this supervisor.
+    requested_stop: Option<StopKind>,
     timers: Timers,
     outputs: VecDeque<Output<P>>,
     entropy: SeededRng,
@@ -136,7 +137,11 @@ struct StopOrder {
     limit: Option<Duration>,
     /// Children that may still be live, in the order of their first starts. Empty unless the order holds.
     remaining: Vec<ChildKey>,
-    /// Number of children that were still waiting for their turn at the limit, until it is reported.
+    /// End of the short turns that follow the limit, once they have begun.
+    short_turns_end: Option<Instant>,
+    /// Child that has a short turn, and the end of that turn.
+    short_turn: Option<(ChildKey, Instant)>,
+    /// Number of children that were still waiting for their turn at the end of the order, until it is reported.
     overdue: usize,
 }
 
@@ -210,7 +215,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             held: VecDeque::new(),
             wave: None,
             stop_order: StopOrder::default(),
-            skips_accepted_work: false,
+            requested_stop: None,
             timers: Timers::default(),
             outputs: VecDeque::new(),
             entropy,

@@ -2,13 +2,15 @@
 
 use std::any::Any;
 use std::pin::pin;
+use std::sync::Weak;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::exit::ExitReason;
 use super::mailbox::Mailbox;
-use super::proto::{ChildFate, FailureRow};
+use super::proto::{ChildFate, FailureRow, StopKind, StopPlan};
 
 /// Availability of a child for messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +80,23 @@ impl ChildStatus {
         true
     }
 
+    /// Marks the begin of a requested stop, from which on handles reach this incarnation no more.
+    pub(super) fn begin_stop(&mut self, kind: StopKind) {
+        self.close(self.incarnation);
+        if kind == StopKind::Final && self.presence == Availability::Restarting {
+            self.presence = Availability::Down;
+        }
+    }
+
+    /// Returns the outcome of a wait for a start after `incarnation`, once it is known: the running one, or `None`.
+    pub(super) const fn start_after(&self, incarnation: u64) -> Option<Option<u64>> {
+        match self.presence {
+            Availability::Up if self.incarnation > incarnation => Some(Some(self.incarnation)),
+            Availability::Down | Availability::Gone => Some(None),
+            Availability::Unborn | Availability::Up | Availability::Restarting => None,
+        }
+    }
+
     /// Sets the next state of the child. Returns `false` if the child still runs.
     pub(super) fn set_next_state(&mut self, next: ChildFate) -> bool {
         if self.presence == Availability::Up {
@@ -92,6 +111,42 @@ impl ChildStatus {
         };
         true
     }
+}
+
+/// Last incarnation of a worker that has ended with everything that it owned, and its exit reason.
+#[derive(Default)]
+pub(super) struct LastExit(Option<Box<(u64, ExitReason)>>);
+
+impl LastExit {
+    pub(super) fn store(&mut self, incarnation: u64, reason: &ExitReason) {
+        // The next incarnation may have ended meanwhile.
+        if self.0.as_ref().is_none_or(|last| last.0 < incarnation) {
+            self.0 = Some(Box::new((incarnation, reason.clone())));
+        }
+    }
+
+    /// Returns the outcome of a wait for the exit of an incarnation, once it is known.
+    ///
+    /// The outcome is `None` if a later incarnation has ended since, or if there will be no such incarnation.
+    pub(super) fn of(&self, incarnation: u64, status: &ChildStatus) -> Option<Option<ExitReason>> {
+        match self.0.as_deref() {
+            Some((last, reason)) if *last == incarnation => Some(Some(reason.clone())),
+            Some((last, _)) if *last > incarnation => Some(None),
+            Some(_) | None => (status.presence == Availability::Gone
+                && status.incarnation < incarnation)
+                .then_some(None),
+        }
+    }
+}
+
+/// Registration of a worker's name, which its spec owns. The record ends it when the worker is removed, because clones
+/// of the spec may live on.
+pub(crate) type NameSlot = Mutex<Option<Box<dyn Any + Send>>>;
+
+/// Ends the registration of a removed worker. Call this without the lock of its record.
+pub(super) fn release_name(slot: &Weak<NameSlot>) {
+    let registration = slot.upgrade().and_then(|slot| slot.lock().take());
+    drop(registration);
 }
 
 /// Load of a worker at one moment.
@@ -113,10 +168,13 @@ pub(crate) trait ChildRecord: Any + Send + Sync {
     /// Stores the consecutive failures for the next incarnation of the supervisor.
     fn store_failures(&self, failures: FailureRow);
 
-    /// Makes a worker finish its work within a time, and then stop. Returns false if ractor has to stop the actor.
-    fn stop_gracefully(&self, _finish_within: Duration) -> bool {
+    /// Makes a worker finish its work, and then stop. Returns false if ractor has to stop the actor.
+    fn stop_gracefully(&self, _plan: StopPlan) -> bool {
         false
     }
+
+    /// Notes the name that a worker releases when it is removed.
+    fn note_name(&self, _slot: Weak<NameSlot>) {}
 
     /// Kills a worker in its handler, so that it still counts its messages. Returns false if ractor has to kill the actor.
     fn abort_handler(&self) -> bool {

@@ -23,7 +23,9 @@ use super::overrides::Overrides;
 use super::policy::{
     AutoShutdown, Backoff, ChildPolicy, Restart, Shutdown, Strategy, SupervisorFlags,
 };
-use super::proto::{ChildWork, GiveUpAction, Request, Spec, SupervisorMachine, SupervisorSettings};
+use super::proto::{
+    ChildWork, GiveUpAction, Request, Spec, StopKind, SupervisorMachine, SupervisorSettings,
+};
 use super::worker::work_of;
 
 pub use handle::{StartedChild, SupervisorHandle};
@@ -68,6 +70,8 @@ pub struct Supervisor {
     /// Time for which a dynamic supervisor stops its children in reverse order.
     order_limit: Option<Duration>,
     skips_accepted_work: bool,
+    /// True if the restart of a sibling never takes this supervisor along.
+    is_independent: bool,
     hook: Option<ExitHook>,
     init: Option<InitHook>,
     work_of: fn(&Launcher) -> ChildWork,
@@ -102,6 +106,7 @@ impl Supervisor {
             give_up: GiveUpAction::Release,
             order_limit: None,
             skips_accepted_work: false,
+            is_independent: false,
             hook: None,
             init: None,
             work_of,
@@ -284,7 +289,7 @@ impl Supervisor {
             machine.set_order_limit(limit);
         }
         if self.skips_accepted_work {
-            machine.skip_accepted_work();
+            machine.note_requested_stop(StopKind::Abrupt);
         }
         Ok(machine)
     }

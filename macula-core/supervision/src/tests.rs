@@ -7,6 +7,7 @@ mod debug;
 mod differential;
 mod first_starts;
 mod forwarding;
+mod graceful;
 mod ledger;
 mod linked;
 mod load;

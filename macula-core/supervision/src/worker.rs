@@ -1,4 +1,4 @@
-//! Workers: ractor actors, how they are created, and their policies.
+//! Workers: actors, how they are created, and their policies.
 
 mod activity;
 mod actor;
@@ -7,6 +7,7 @@ pub mod background;
 mod handle;
 mod options;
 mod own_stop;
+mod owned;
 mod queue;
 mod record;
 mod sent;
@@ -21,17 +22,18 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::TryFutureExt as _;
 use parking_lot::Mutex;
-use ractor::{Actor, SpawnErr};
+use ractor::Actor;
 
 use crate::driver::Wake;
 use crate::path::{ChildId, InvalidId};
 
 use super::child::{
-    ChildSpec, Launcher, RunningChild, StartChild, StartContext, StartFuture, StartRequest,
-    call_user,
+    ChildSpec, Launcher, StartChild, StartContext, StartFuture, StartRequest, call_user,
+    spawn_guarded,
 };
-use super::exit::{ExitReason, Ignore};
+use super::exit::ExitReason;
 use super::guard::{ExitGuard, ExitHook, add_hook};
 use super::mailbox::Mailbox;
 use super::policy::{Backoff, ChildPolicy, Intensity, Restart, Shutdown};
@@ -39,10 +41,15 @@ use super::record::ChildRecord;
 
 use actor::{MessageDelivery, Supervised};
 use options::MessageOptions;
+use record::WorkerRecord;
 use variant::VariantNames;
 
-pub use handle::{ActorCallError, Handle, HandleInternals};
-pub(crate) use record::WorkerRecord;
+pub(crate) use activity::WorkerActivity;
+pub(crate) use actor::{ActorFailure, record_failure};
+pub(crate) use handle::with_timeout;
+pub use handle::{ActorCallError, Handle, HandleInternals, WorkerHandle, WorkerLifecycle};
+pub(crate) use own_stop::report_stopping;
+pub(crate) use owned::OwnedWork;
 pub(crate) use task::{JobLiveness, work_of};
 pub use task::{RunTask, TaskWorker};
 pub use watch::{catch_panic, watched};
@@ -65,9 +72,10 @@ pub enum Start<A: Actor> {
 
 type ActorStartFn<A> = dyn Fn(&StartContext) -> Result<Start<A>, ExitReason> + Send + Sync;
 
-/// Ractor actor under supervision: how it is created, and its policy.
+/// Actor under supervision: how it is created, and its policy.
 ///
-/// On a node of `macula-workload`:
+/// [`#[actor]`](macro@crate::actor) gives its type the function `worker`. For a hand-written ractor actor, call
+/// [`new`](Self::new). On a node of `macula-workload`:
 ///
 #[cfg_attr(not(doctest), doc = include_str!("../doc/worker.md"))]
 ///
@@ -94,14 +102,63 @@ type ActorStartFn<A> = dyn Fn(&StartContext) -> Result<Start<A>, ExitReason> + S
 /// # Ok::<(), macula_supervision::path::InvalidId>(())
 /// ```
 #[doc(alias("GenServer", "gen_server", "actor"))]
-pub struct Worker<A: Actor> {
-    id: Option<ChildId>,
-    policy: ChildPolicy,
-    retries_first_start: bool,
-    intensity: Option<Intensity>,
+pub struct Worker<A: Supervisable> {
+    pub(crate) settings: WorkerSettings,
+    pub(crate) parts: A::Parts,
+}
+
+/// Actor that a [`Worker`] can run: a type with [`#[actor]`](macro@crate::actor), or an implementation of ractor's `Actor`.
+///
+/// Programs do not implement this trait themselves.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is no actor",
+    note = "put `#[actor]` on its `impl` block, or implement `Actor` of ractor 0.16"
+)]
+pub trait Supervisable: Sized + 'static {
+    /// Handle to the actor, which stays valid across restarts.
+    type Handle: Clone + Send + Sync + 'static;
+
+    /// Means to create the actor.
+    #[doc(hidden)]
+    type Parts: Send + Sync;
+
+    /// Returns the spec and the handle of a worker.
+    #[doc(hidden)]
+    fn split(settings: WorkerSettings, parts: Self::Parts) -> (ChildSpec, Self::Handle);
+}
+
+/// Settings that workers of all kinds have.
+#[doc(hidden)]
+#[derive(Clone)]
+#[expect(missing_debug_implementations, reason = "`Worker` shows the settings")]
+pub struct WorkerSettings {
+    pub(crate) id: Option<ChildId>,
+    pub(crate) policy: ChildPolicy,
+    pub(crate) retries_first_start: bool,
+    pub(crate) intensity: Option<Intensity>,
+    pub(crate) hook: Option<ExitHook>,
+    pub(crate) mailbox: Mailbox,
+}
+
+impl WorkerSettings {
+    pub(crate) fn new(id: Option<ChildId>) -> Self {
+        Self {
+            id,
+            policy: ChildPolicy::worker(),
+            retries_first_start: false,
+            intensity: None,
+            hook: None,
+            mailbox: Mailbox::default(),
+        }
+    }
+}
+
+/// Parts of the worker of a hand-written ractor actor.
+#[doc(hidden)]
+#[expect(missing_debug_implementations, reason = "`Worker` shows the settings")]
+pub struct RactorParts<A: Actor> {
     name: Option<String>,
     messages: MessageOptions<A::Msg>,
-    hook: Option<ExitHook>,
     make: Arc<ActorStartFn<A>>,
     launcher: LauncherFn<A>,
 }
@@ -109,16 +166,17 @@ pub struct Worker<A: Actor> {
 /// Removes the type of a worker's actor. The function compiles the life cycle of the actor.
 type LauncherFn<A> = fn(WorkerLaunch<A>) -> Launcher;
 
-impl<A: Actor> Debug for Worker<A> {
+impl<A: Supervisable> Debug for Worker<A> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Worker")
-            .field("id", &self.id)
-            .field("policy", &self.policy)
-            .field("mailbox", &self.messages.mailbox)
+            .field("id", &self.settings.id)
+            .field("policy", &self.settings.policy)
+            .field("mailbox", &self.settings.mailbox)
             .finish_non_exhaustive()
     }
 }
 
+/// Workers of hand-written ractor actors.
 impl<A: Actor> Worker<A> {
     /// Creates a permanent worker with an id. `make` creates the actor for each incarnation.
     ///
@@ -182,108 +240,21 @@ impl<A: Actor> Worker<A> {
             mailbox: Mailbox::default(),
             has_messages: !wake_ups.contains(&TypeId::of::<A::Msg>()),
             stop_message: None,
+            signal_stop: None,
             normal_stops: Vec::new(),
             variant_names: None,
         };
 
-        Self {
-            id,
-            policy: ChildPolicy::worker(),
-            retries_first_start: false,
-            intensity: None,
-            name: None,
-            messages,
-            hook: None,
-            make: Arc::new(make),
-            launcher,
-        }
-    }
-
-    /// Sets the id.
-    #[must_use]
-    pub fn id(self, id: ChildId) -> Self {
-        Self { id: Some(id), ..self }
-    }
-
-    /// Sets when the worker is restarted.
-    #[must_use]
-    pub fn restart(mut self, restart: Restart) -> Self {
-        self.policy.restart = restart;
-        self
-    }
-
-    /// Gives the worker up if it needs more than `intensity` restarts in `period`. Default: no limit of its own.
-    ///
-    /// The worker then stays down, and its supervisor and siblings continue. Its restarts do not count for the intensity
-    /// of the supervisor. Restarts after a [back-off](Self::backoff) count too.
-    #[must_use]
-    #[doc(alias = "restart_limit", alias = "max_restarts")]
-    pub fn intensity(self, intensity: u32, period: Duration) -> Self {
-        Self { intensity: Some(Intensity { restarts: intensity, period }), ..self }
+        let parts = RactorParts { name: None, messages, make: Arc::new(make), launcher };
+        Self { settings: WorkerSettings::new(id), parts }
     }
 
     /// Registers each incarnation under a name in ractor's registry, which the whole process shares.
     ///
     /// A start fails while another actor has the name.
     #[must_use]
-    pub fn name(self, name: impl Into<String>) -> Self {
-        Self { name: Some(name.into()), ..self }
-    }
-
-    /// Sets the method of stopping the worker.
-    ///
-    /// In the first half of a time limit, the actor finishes its messages, piped futures and linked actors.
-    /// The time limit also holds for the `post_stop` of an actor that stops itself. [`Shutdown::Brutal`] allows five
-    /// seconds for that.
-    #[must_use]
-    pub fn shutdown(mut self, shutdown: Shutdown) -> Self {
-        self.policy.shutdown = shutdown;
-        self
-    }
-
-    /// Sets whether the worker's end counts for the supervisor's auto-shutdown.
-    #[must_use]
-    pub fn significant(mut self, significant: bool) -> Self {
-        self.policy.significant = significant;
-        self
-    }
-
-    /// Sets the delay before restarts.
-    #[must_use]
-    pub fn backoff(mut self, backoff: Backoff) -> Self {
-        self.policy.backoff = backoff;
-        self
-    }
-
-    /// Retries a failed first start like any later one, so that a program starts while its database is down.
-    ///
-    /// The call that starts the worker, or its supervisor, then succeeds after the first attempt, and the worker is listed
-    /// as restarting. A worker without a [back-off](Self::backoff) gets one from 100 ms to 30 s, for all its restarts.
-    /// A temporary worker is never retried.
-    #[must_use]
-    pub fn retry_first_start(mut self) -> Self {
-        self.retries_first_start = true;
-        if self.policy.backoff.is_none() {
-            self.policy.backoff = START_BACKOFF;
-        }
-        self
-    }
-
-    /// Sets the maximum run time of a handler or a start. A worker that takes longer is killed and
-    /// counts as failed, within 1.25 times the bound, at the next await.
-    ///
-    /// The start function and the part of `pre_start` before its first wait run in the supervisor's
-    /// own turn. They must not block the thread.
-    #[must_use]
-    pub fn liveness(mut self, bound: Duration) -> Self {
-        self.policy.liveness = Some(bound);
-        self
-    }
-
-    /// Sets the configuration of the mailbox.
-    #[must_use]
-    pub fn mailbox(mut self, mailbox: Mailbox) -> Self {
-        self.messages.mailbox = mailbox;
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.parts.name = Some(name.into());
         self
     }
 
@@ -291,10 +262,10 @@ impl<A: Actor> Worker<A> {
     ///
     /// Use this for an actor that keeps work in its state, such as ractor's factory with `FactoryMessage::DrainRequests`.
     /// A graceful stop sends the message after the queued ones. An actor that still runs after half of its
-    /// [`shutdown`](Self::shutdown) limit is stopped as usual. A stop for a restart sends no message.
+    /// [`shutdown`](Self::shutdown) limit is stopped as usual. A stop after the failure of a sibling sends no message.
     #[must_use]
     pub fn stop_message(mut self, message: impl Fn() -> A::Msg + Send + Sync + 'static) -> Self {
-        self.messages.stop_message = Some(Box::new(message));
+        self.parts.messages.stop_message = Some(Box::new(message));
         self
     }
 
@@ -303,7 +274,7 @@ impl<A: Actor> Worker<A> {
     /// By default any text but `normal` and `shutdown` is a failure, as in OTP, and so restarts a transient worker.
     #[must_use]
     pub fn normal_stop(mut self, text: impl Into<String>) -> Self {
-        self.messages.normal_stops.push(text.into().into());
+        self.parts.messages.normal_stops.push(text.into().into());
         self
     }
 
@@ -315,7 +286,91 @@ impl<A: Actor> Worker<A> {
     where
         A::Msg: Debug,
     {
-        self.messages.variant_names = Some(Box::new(VariantNames::new()));
+        self.parts.messages.variant_names = Some(Box::new(VariantNames::new()));
+        self
+    }
+}
+
+impl<A: Supervisable> Worker<A> {
+    /// Sets the id.
+    #[must_use]
+    pub fn id(mut self, id: ChildId) -> Self {
+        self.settings.id = Some(id);
+        self
+    }
+
+    /// Sets when the worker is restarted.
+    #[must_use]
+    pub fn restart(mut self, restart: Restart) -> Self {
+        self.settings.policy.restart = restart;
+        self
+    }
+
+    /// Gives the worker up if it needs more than `intensity` restarts in `period`. Default: no limit of its own.
+    ///
+    /// The worker then stays down, and its supervisor and siblings continue. Its restarts do not count for the intensity
+    /// of the supervisor. Restarts after a [back-off](Self::backoff) count too.
+    #[must_use]
+    #[doc(alias = "restart_limit", alias = "max_restarts")]
+    pub fn intensity(mut self, intensity: u32, period: Duration) -> Self {
+        self.settings.intensity = Some(Intensity { restarts: intensity, period });
+        self
+    }
+
+    /// Sets the method of stopping the worker.
+    ///
+    /// In the first half of a time limit, the actor finishes its messages, piped futures and linked actors.
+    /// The time limit also holds for the `post_stop` of an actor that stops itself. [`Shutdown::Brutal`] allows five
+    /// seconds for that.
+    #[must_use]
+    pub fn shutdown(mut self, shutdown: Shutdown) -> Self {
+        self.settings.policy.shutdown = shutdown;
+        self
+    }
+
+    /// Sets whether the worker's end counts for the supervisor's auto-shutdown.
+    #[must_use]
+    pub fn significant(mut self, significant: bool) -> Self {
+        self.settings.policy.significant = significant;
+        self
+    }
+
+    /// Sets the delay before restarts.
+    #[must_use]
+    pub fn backoff(mut self, backoff: Backoff) -> Self {
+        self.settings.policy.backoff = backoff;
+        self
+    }
+
+    /// Retries a failed first start like any later one, so that a program starts while its database is down.
+    ///
+    /// The call that starts the worker, or its supervisor, then succeeds after the first attempt, and the worker is listed
+    /// as restarting. A worker without a [back-off](Self::backoff) gets one from 100 ms to 30 s, for all its restarts.
+    /// A temporary worker is never retried.
+    #[must_use]
+    pub fn retry_first_start(mut self) -> Self {
+        self.settings.retries_first_start = true;
+        if self.settings.policy.backoff.is_none() {
+            self.settings.policy.backoff = START_BACKOFF;
+        }
+        self
+    }
+
+    /// Sets the maximum run time of a handler or a start. A worker that takes longer is killed and
+    /// counts as failed, within 1.25 times the bound, at the next await.
+    ///
+    /// The start function and the part of `pre_start` before its first wait run in the supervisor's
+    /// own turn. They must not block the thread.
+    #[must_use]
+    pub fn liveness(mut self, bound: Duration) -> Self {
+        self.settings.policy.liveness = Some(bound);
+        self
+    }
+
+    /// Sets the configuration of the mailbox.
+    #[must_use]
+    pub fn mailbox(mut self, mailbox: Mailbox) -> Self {
+        self.settings.mailbox = mailbox;
         self
     }
 
@@ -326,26 +381,38 @@ impl<A: Actor> Worker<A> {
     /// on any thread, so it must not block. Hooks run in the order in which they were added.
     #[must_use]
     #[doc(alias = "terminate")]
-    pub fn on_exit(self, hook: impl Fn(&ExitReason) + Send + Sync + 'static) -> Self {
-        Self { hook: Some(add_hook(self.hook, hook)), ..self }
+    pub fn on_exit(mut self, hook: impl Fn(&ExitReason) + Send + Sync + 'static) -> Self {
+        self.settings.hook = Some(add_hook(self.settings.hook, hook));
+        self
     }
 
     /// Returns the spec for a supervisor's list, and a handle to the actor.
     #[must_use]
-    pub fn split(self) -> (ChildSpec, Handle<A::Msg>) {
-        let record = Arc::new(WorkerRecord::new(self.messages));
-        let Self { intensity, name, hook, make, .. } = self;
+    pub fn split(self) -> (ChildSpec, A::Handle) {
+        A::split(self.settings, self.parts)
+    }
+}
+
+impl<A: Actor> Supervisable for A {
+    type Handle = Handle<A::Msg>;
+    type Parts = RactorParts<A>;
+
+    fn split(settings: WorkerSettings, parts: RactorParts<A>) -> (ChildSpec, Handle<A::Msg>) {
+        let WorkerSettings { id, policy, retries_first_start, intensity, hook, mailbox } = settings;
+        let RactorParts { name, messages, make, launcher } = parts;
+        let record = Arc::new(WorkerRecord::new(MessageOptions { mailbox, ..messages }));
         let launch = WorkerLaunch {
-            retries_first_start: self.retries_first_start,
+            retries_first_start,
             make,
             intensity,
             name,
             hook,
             record: Arc::clone(&record),
         };
-        let launcher = (self.launcher)(launch);
-        let spec = ChildSpec { id: self.id, policy: self.policy, launcher };
-        (spec, Handle { record, call_timeout: None })
+        (
+            ChildSpec { id, policy, launcher: launcher(launch) },
+            Handle { record, call_timeout: None },
+        )
     }
 }
 
@@ -353,7 +420,7 @@ fn launcher<A: Actor>(launch: WorkerLaunch<A>) -> Launcher {
     Arc::new(launch)
 }
 
-impl<A: Actor> From<Worker<A>> for ChildSpec {
+impl<A: Supervisable> From<Worker<A>> for ChildSpec {
     fn from(worker: Worker<A>) -> Self {
         worker.split().0
     }
@@ -388,43 +455,18 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
 
             let child = Arc::clone(&record) as Arc<dyn ChildRecord>;
             let guard = ExitGuard::new(context.path, incarnation, child, hook, listener, parent);
-            let end = Arc::clone(&guard.end);
-            let weak_guard = Arc::downgrade(&guard);
-            let stop_reasons = tree.stop_reasons.clone();
-
-            // The incarnation must not end before the reason of a failed start is recorded.
-            let starting = Arc::clone(&guard);
             let actor = Supervised {
                 actor,
-                stop_reasons,
+                stop_reasons: tree.stop_reasons.clone(),
                 wake_ups: Arc::clone(&tree.wake_ups),
                 incarnation,
                 delivery: MessageDelivery::default(),
                 record,
-                guard,
+                guard: Arc::clone(&guard),
             };
-            let failure = tokio::select! {
-                biased;
-                spawned = Actor::spawn(name, actor, arguments) => match spawned {
-                    Ok((actor, _task)) => {
-                        let child = RunningChild { cell: actor.get_cell(), guard: weak_guard, inputs: None };
-                        return Ok(Some((child, info)));
-                    }
-                    Err(SpawnErr::StartupFailed(error)) if error.is::<Ignore>() => Ok(None),
-                    Err(SpawnErr::StartupFailed(_)) => Err(end.reason().unwrap_or(ExitReason::Killed)),
-                    Err(error) => Err(ExitReason::from_error(&error)),
-                },
-                reason = cancel => Err(reason.unwrap_or(ExitReason::Cancelled)),
-            };
-
-            if let Err(reason) = &failure {
-                end.record(reason.clone());
-            }
-            drop(starting);
-
-            // The start has failed only when everything that it started has ended.
-            end.wait().await;
-            failure
+            let spawn =
+                Actor::spawn(name, actor, arguments).map_ok(|(actor, _task)| actor.get_cell());
+            Ok(spawn_guarded(spawn, guard, cancel).await?.map(|child| (child, info)))
         })
     }
 

@@ -10,6 +10,7 @@ use ractor::{ActorCell, SupervisionEvent};
 
 use crate::clock::{Clock as _, TokioClock};
 use crate::exit::{CAUSES_MAX, ExitReason};
+use crate::path::Path;
 
 /// Time after which a nested failure counts as handled, because no linked actor has ended with it.
 const NESTED_FAILURE_AGE_MAX: Duration = Duration::from_secs(5);
@@ -61,10 +62,17 @@ pub(crate) struct StopContext {
     pub(crate) normal_stops: Vec<Arc<str>>,
     /// Exit that the actor has answered with this stop.
     pub(crate) linked_exit: Option<Box<LinkedExit>>,
+    /// True if the actor has gone on after an earlier exit, which ractor's default never does.
+    pub(crate) handles_exits: bool,
 }
 
 impl StopContext {
-    pub(super) fn exit_reason(self, text: Option<&str>, nested: Option<LinkedExit>) -> ExitReason {
+    pub(super) fn exit_reason(
+        self,
+        path: &Path,
+        text: Option<&str>,
+        nested: Option<LinkedExit>,
+    ) -> ExitReason {
         let own = stop_reason(text, &self.normal_stops);
         let Some(failure) = self.linked_exit.and_then(|exit| exit.into_failure(nested)) else {
             return if own.is_normal() && self.is_requested { ExitReason::Shutdown } else { own };
@@ -83,6 +91,11 @@ impl StopContext {
         causes.truncate(CAUSES_MAX - 1);
 
         match own {
+            ExitReason::Normal if text.is_none() && self.handles_exits => {
+                let cause = causes.join(": ");
+                tracing::warn!(%path, %cause, "an actor has stopped normally after its {linked}; to be restarted, its handler has to return an error");
+                own
+            }
             ExitReason::Normal if text.is_none() => ExitReason::Error { message: linked, causes },
             ExitReason::Error { message, .. } => {
                 ExitReason::Error { message, causes: [vec![linked], causes].concat() }

@@ -1,5 +1,6 @@
 //! Values of the policy in effect, each with its source.
 
+use crate::proto::ChildWork;
 use std::time::Duration;
 
 use super::{BackoffOverride, MailboxOverride, Override, Overrides};
@@ -95,7 +96,12 @@ impl<'a> PolicyValues<'a> {
     }
 
     /// Adds the values of a policy, without its back-off.
-    pub(crate) fn policy(self, policy: ChildPolicy, declared: ChildPolicy, is_task: bool) -> Self {
+    pub(crate) fn policy(
+        self,
+        policy: ChildPolicy,
+        declared: ChildPolicy,
+        work: &ChildWork,
+    ) -> Self {
         let default = match policy.kind {
             ChildKind::Worker => ChildPolicy::worker(),
             ChildKind::Supervisor => ChildPolicy::supervisor(),
@@ -113,14 +119,15 @@ impl<'a> PolicyValues<'a> {
         let liveness = policy.liveness.map_or_else(|| "none".to_owned(), duration);
         let liveness_setting = self
             .setting(self.path, |table, _| table.liveness.is_some())
-            .filter(|setting| !is_task || Some(*setting) == self.path);
+            .filter(|setting| *work != ChildWork::Task || Some(*setting) == self.path);
+        let shutdown_setting = self
+            .setting(self.path, |table, _| table.shutdown.is_some())
+            .filter(|setting| !work.runs_function(policy.kind) || Some(*setting) == self.path);
 
         self.add("restart", restart, declared.restart == default.restart, |table, _| {
             table.restart.is_some()
         })
-        .add("shutdown", shutdown, declared.shutdown == default.shutdown, |table, _| {
-            table.shutdown.is_some()
-        })
+        .push("shutdown", shutdown, declared.shutdown == default.shutdown, shutdown_setting)
         .add("significant", policy.significant, !declared.significant, |table, _| {
             table.significant.is_some()
         })

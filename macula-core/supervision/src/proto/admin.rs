@@ -392,12 +392,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         key: ChildKey,
     ) -> Result<(), AdminError> {
         let is_due = self.will_start(key);
+        let forms_group = self.group.is_none() && !self.restarts_alone();
         let Some(child) = self.children.get_mut(&key) else { return Ok(()) };
         if child.policy.restart == Restart::Temporary {
             return Err(AdminError::Temporary(child.id.clone()));
         }
 
         match child.state {
+            State::Up { .. } if forms_group => self.form_requested_group(now, ticket, key),
             State::Up { .. } => {
                 child.restart_requested = true;
                 child.waiters.push(ticket);
@@ -569,7 +571,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let changes_inherited = child.inherited_backoff.is_some();
 
         let mut own = PolicyValues::new(overrides, child_path.as_ref());
-        own = own.policy(child.policy, declared, child.work == ChildWork::Task);
+        own = own.policy(child.policy, declared, &child.work);
         own = if has_own_backoff && changes_inherited {
             own.backoff(child.policy.backoff, supervisor_backoff, Some(path))
         } else {

@@ -447,7 +447,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     pub(super) fn on_timer(&mut self, now: Instant, key: ChildKey, due: ChildDeadline) {
         if due == ChildDeadline::OrderLimit {
-            self.abandon_order();
+            self.end_turn(now);
         }
         if matches!(due, ChildDeadline::Wave | ChildDeadline::OrderLimit) {
             self.stop_wave(now);

@@ -433,3 +433,10 @@ pub enum AdminReply {
     /// Refusal of the request.
     Refused(AdminError),
 }
+
+impl ChildState {
+    /// Returns true from the end of a child's start until its exit.
+    pub(crate) const fn has_actor(self) -> bool {
+        matches!(self, Self::Running | Self::Stopping)
+    }
+}

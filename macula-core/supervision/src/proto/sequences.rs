@@ -11,7 +11,10 @@ use crate::policy::{Restart, Strategy};
 
 use super::child::{Child, StartCause, State};
 use super::exits::RestartAfter;
-use super::{ChildFate, ChildKey, Output, Phase, STOP_WAVE_MAX, SupervisorMachine};
+use super::{
+    AdminReply, AdminRequestId, ChildFate, ChildKey, Output, Phase, STOP_WAVE_MAX,
+    SupervisorMachine,
+};
 
 /// Exit that waits until the active group has finished.
 #[derive(Debug)]
@@ -32,6 +35,8 @@ pub(super) struct RestartSequence {
     current: Option<ChildKey>,
     /// Child whose failure restarts the group, after its back-off. `None` for the first start.
     cause: Option<ChildKey>,
+    /// Request for this restart, until all members are down.
+    request: Option<AdminRequestId>,
 }
 
 impl RestartSequence {
@@ -88,7 +93,13 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             Strategy::OneForAll => waiting.first().map(|&(key, _)| key),
             Strategy::OneForOne | Strategy::RestForOne => None,
         };
-        self.group = Some(RestartSequence { stopping: Vec::new(), starting, current: None, cause });
+        self.group = Some(RestartSequence {
+            stopping: Vec::new(),
+            starting,
+            current: None,
+            cause,
+            request: None,
+        });
     }
 
     /// Returns `true` if the first start of the supervisor continues although this child failed to
@@ -130,27 +141,63 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// The group also starts the children that the previous group was still to start. After a change of the strategy
     /// or of the start order, these can come before the failed child.
     pub(super) fn form_group(&mut self, now: Instant, cause: ChildKey) {
-        let Some(rank) = self.children.get(&cause).map(|child| child.rank) else { return };
+        if let Some(mut group) = self.group_of(cause) {
+            group.stopping.retain(|&key| key != cause);
+            self.group = Some(group);
+            self.advance_group(now);
+        }
+    }
+
+    /// Makes a group of a running child and the siblings that are restarted with it.
+    ///
+    /// The child stops in its turn, so the later siblings can still use it while they finish their work.
+    pub(super) fn form_requested_group(
+        &mut self,
+        now: Instant,
+        ticket: AdminRequestId,
+        key: ChildKey,
+    ) {
+        self.group =
+            self.group_of(key).map(|group| RestartSequence { request: Some(ticket), ..group });
+        self.advance_group(now);
+    }
+
+    /// Returns a group that replaces the active one, and restarts a child with its siblings.
+    fn group_of(&mut self, cause: ChildKey) -> Option<RestartSequence> {
+        let rank = self.children.get(&cause)?.rank;
         let from = match self.flags.strategy {
             Strategy::OneForAll => 0,
             Strategy::OneForOne | Strategy::RestForOne => rank,
         };
-        let members: Vec<ChildKey> = self.order.range(from..).map(|(_, &key)| key).collect();
+        let later = self.order.range(from..).map(|(_, &key)| key);
+        let members: Vec<ChildKey> =
+            later.filter(|&key| key == cause || !self.is_independent(key)).collect();
 
-        let pending: BTreeSet<ChildKey> =
-            self.group.take().into_iter().flat_map(|group| group.starting).collect();
-        let earlier = self.order.range(..from).map(|(_, key)| key);
-        let starting = earlier
-            .filter(|key| pending.contains(key))
-            .chain(&members)
+        let pending = self.group.take().into_iter().flat_map(|group| group.starting);
+        let due: BTreeSet<ChildKey> = pending.chain(members.iter().copied()).collect();
+        let starting = self
+            .order
+            .values()
             .copied()
-            .filter(|key| self.children.get(key).is_some_and(Child::may_start))
+            .filter(|key| due.contains(key) && self.children.get(key).is_some_and(Child::may_start))
             .collect();
-        let stopping = members.into_iter().filter(|&key| key != cause).collect();
+        Some(RestartSequence {
+            stopping: members,
+            starting,
+            current: None,
+            cause: Some(cause),
+            request: None,
+        })
+    }
 
-        self.group =
-            Some(RestartSequence { stopping, starting, current: None, cause: Some(cause) });
-        self.advance_group(now);
+    fn is_independent(&self, key: ChildKey) -> bool {
+        let payload = self.children.get(&key).and_then(|child| child.payload.as_ref());
+        payload.is_some_and(self.settings.is_independent)
+    }
+
+    /// Returns `true` while the members of a group stop for a requested restart.
+    pub(super) fn is_group_requested(&self) -> bool {
+        self.group.as_ref().is_some_and(|group| group.request.is_some())
     }
 
     /// Returns `true` if the active group will start the child.
@@ -266,6 +313,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 if self.stop_member(now, key) {
                     return;
                 }
+                continue;
+            }
+
+            if let Some(ticket) = group.request.take() {
+                self.reply(ticket, AdminReply::Done);
                 continue;
             }
 
@@ -396,7 +448,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         self.outputs.push_back(Output::Ending);
 
         // No child starts from now on.
-        self.group = None;
+        if let Some(ticket) = self.group.take().and_then(|group| group.request) {
+            self.refuse(ticket, AdminError::ShuttingDown);
+        }
         self.deferred.clear();
         while let Some((ticket, _)) = self.held.pop_front() {
             self.refuse(ticket, AdminError::ShuttingDown);

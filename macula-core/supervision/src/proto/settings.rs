@@ -21,6 +21,8 @@ pub(crate) struct SupervisorSettings<P> {
     pub(crate) give_up: GiveUpAction,
     /// Returns `true` if a failed first start of a child is retried.
     pub(crate) retries_first_start: fn(&P) -> bool,
+    /// Returns `true` if the restart of a sibling never takes a child along.
+    pub(crate) is_independent: fn(&P) -> bool,
     pub(crate) work_of: fn(&P) -> ChildWork,
 }
 
@@ -33,6 +35,13 @@ pub(crate) enum ChildWork {
     Task,
     /// The child is a supervisor or a worker of a pool.
     Other,
+}
+
+impl ChildWork {
+    /// Returns `true` for a task, and for a worker of a pool.
+    pub(crate) fn runs_function(&self, kind: ChildKind) -> bool {
+        kind == ChildKind::Worker && !matches!(self, Self::Messages(_))
+    }
 }
 
 /// Action of a supervisor for a child that has exceeded its own intensity.
@@ -57,6 +66,7 @@ impl<P> SupervisorSettings<P> {
             intensity_of: |_| None,
             give_up: GiveUpAction::Release,
             retries_first_start: |_| false,
+            is_independent: |_| false,
             work_of: |_| ChildWork::Other,
         }
     }
@@ -102,6 +112,9 @@ impl<P> SupervisorSettings<P> {
         let mut policy = overrides.apply(&path, declared);
         if *work == ChildWork::Task {
             policy.liveness = overrides.task_liveness(&path, declared.liveness);
+        }
+        if work.runs_function(declared.kind) {
+            policy.shutdown = overrides.task_shutdown(&path, declared.shutdown);
         }
 
         // Only an `initial` gives the child a back-off of its own, which delays even the first restart.

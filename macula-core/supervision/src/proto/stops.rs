@@ -17,9 +17,37 @@ pub(super) const ORDERED_MAX: usize = 1_000;
 /// Time in which a child without a `shutdown` limit may finish its accepted work.
 const UNLIMITED_FINISH_TIME: Duration = Duration::from_secs(60);
 
+/// The short turns after the limit of the order last for this fraction of that limit.
+const SHORT_TURNS_DIVISOR: u32 = 5;
+
+/// Number of short turns that fit into that time, if each child uses its whole turn.
+const SHORT_TURNS_MIN: u32 = 4;
+
+/// Kind of a requested stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StopKind {
+    /// The child begins no further handler: a sibling has failed, so the work may need actors that are down.
+    Abrupt,
+    /// The child finishes its accepted work, and a restart may follow.
+    Graceful,
+    /// The child finishes its accepted work, and no restart follows.
+    Final,
+}
+
+/// Order to a child to stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct StopPlan {
+    pub(crate) kind: StopKind,
+    /// Time in which a worker may finish its accepted work.
+    pub(crate) finish_within: Duration,
+}
+
 /// The shutdown of a dynamic supervisor.
 impl<P: Clone + Debug> SupervisorMachine<P> {
-    /// Makes a later shutdown stop the children in reverse order. Those that are left after `limit` stop together.
+    /// Makes a later shutdown stop the children in reverse order.
+    ///
+    /// After `limit`, each child gets only a short turn before the next one begins to stop. So a few slow children do not
+    /// take the order from the quick ones behind them. Those that are left after the short turns stop together.
     pub(crate) const fn set_order_limit(&mut self, limit: Duration) {
         self.stop_order.limit = Some(limit);
     }
@@ -48,14 +76,44 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         while let Some(&key) = self.stop_order.remaining.last() {
             if self.children.get(&key).is_some_and(Child::is_live) {
                 self.stop(now, key);
+                self.begin_short_turn(now, key);
                 return;
             }
             self.stop_order.remaining.pop();
         }
     }
 
+    /// Limits the turn of a child, if the short turns have begun and the child has none yet.
+    fn begin_short_turn(&mut self, now: Instant, key: ChildKey) {
+        let order = &mut self.stop_order;
+        let (Some(limit), Some(all_end)) = (order.limit, order.short_turns_end) else { return };
+        if order.short_turn.is_some_and(|(current, _)| current == key) {
+            return;
+        }
+
+        let end = deadline_after(now, limit / SHORT_TURNS_DIVISOR / SHORT_TURNS_MIN).min(all_end);
+        order.short_turn = Some((key, end));
+        self.timers.set_order_limit(end);
+    }
+
+    /// Handles the limit of the order, or the end of a short turn. The current child goes on to stop beside the next one.
+    pub(super) fn end_turn(&mut self, now: Instant) {
+        let order = &mut self.stop_order;
+        // The timer of a child that has ended within its turn stays set.
+        if order.short_turn.is_some_and(|(_, end)| now < end) {
+            return;
+        }
+
+        let short_turns = order.limit.unwrap_or_default() / SHORT_TURNS_DIVISOR;
+        if now < *order.short_turns_end.get_or_insert_with(|| deadline_after(now, short_turns)) {
+            order.remaining.pop();
+        } else {
+            self.abandon_order();
+        }
+    }
+
     /// Puts all remaining children into the next waves. Each child keeps its whole `shutdown` limit.
-    pub(super) fn abandon_order(&mut self) {
+    fn abandon_order(&mut self) {
         let remaining = std::mem::take(&mut self.stop_order.remaining);
         let children = remaining.iter().filter_map(|key| self.children.get(key));
         self.stop_order.overdue = children.filter(|child| child.is_up()).count();
@@ -87,29 +145,55 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         true
     }
 
-    /// Gives the children no time for their accepted work in the shutdown, because the parent gives none.
-    pub(crate) const fn skip_accepted_work(&mut self) {
-        self.skips_accepted_work = true;
+    /// Returns how a child stops that ends normally by itself.
+    pub(crate) fn own_stop_plan(&self, id: &ChildId) -> Option<StopPlan> {
+        let child = self.children.get(&self.key_of(id)?)?;
+        let is_restarted = child.is_restarted_after(&ExitReason::Normal);
+        Some(StopPlan {
+            kind: if is_restarted { StopKind::Graceful } else { StopKind::Final },
+            finish_within: child.own_stop_limit().map_or(UNLIMITED_FINISH_TIME, |limit| limit / 2),
+        })
     }
 
-    /// Returns the time in which a child that is requested to stop may finish its accepted work.
-    ///
-    /// Only a final stop has such time. A restart or a failure must not wait for the work.
-    pub(crate) fn finish_within(&self, key: ChildKey) -> Duration {
-        let Some(child) = self.children.get(&key) else { return Duration::ZERO };
-        let is_final = if let Phase::Ending(reason) = &self.phase {
-            *reason == ExitReason::Shutdown && !self.skips_accepted_work
-        } else {
-            !child.waiters.is_empty() && !child.restart_requested
-        };
-        if !is_final {
-            return Duration::ZERO;
+    /// Notes the kind of stop that the parent requests, which the children get too. An abrupt one stays abrupt.
+    pub(crate) fn note_requested_stop(&mut self, kind: StopKind) {
+        if self.requested_stop != Some(StopKind::Abrupt) {
+            self.requested_stop = Some(kind);
         }
+    }
 
-        match child.policy.shutdown {
+    /// Returns the kind of stop that the shutdown gives all children.
+    pub(crate) fn shutdown_kind(&self) -> StopKind {
+        let has_failed =
+            matches!(&self.phase, Phase::Ending(reason) if *reason != ExitReason::Shutdown);
+        let has_parent = self.settings.path.parent().is_some();
+        match self.requested_stop {
+            _ if has_failed => StopKind::Abrupt,
+            Some(kind) => kind,
+            None if has_parent => StopKind::Graceful,
+            None => StopKind::Final,
+        }
+    }
+
+    /// Returns how a child that is requested to stop does so.
+    pub(crate) fn stop_plan(&self, key: ChildKey) -> Option<StopPlan> {
+        let child = self.children.get(&key)?;
+        let kind = if matches!(self.phase, Phase::Ending(_)) {
+            self.shutdown_kind()
+        } else if !child.waiters.is_empty() && !child.restart_requested {
+            StopKind::Final
+        } else if child.restart_requested || self.is_group_requested() {
+            StopKind::Graceful
+        } else {
+            StopKind::Abrupt
+        };
+
+        let finish_within = match child.policy.shutdown {
+            _ if kind == StopKind::Abrupt => Duration::ZERO,
             Shutdown::Brutal => Duration::ZERO,
             Shutdown::Timeout(limit) => limit / 2,
             Shutdown::Infinity => UNLIMITED_FINISH_TIME,
-        }
+        };
+        Some(StopPlan { kind, finish_within })
     }
 }

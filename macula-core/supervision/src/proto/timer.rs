@@ -11,7 +11,7 @@ use super::child::Child;
 pub(super) enum ChildDeadline {
     /// The next wave of stops; it has no child of its own.
     Wave,
-    /// The time for stops in order is over; it has no child of its own.
+    /// The time for stops in order, or a short turn after it, is over; it has no child of its own.
     OrderLimit,
     /// The wait of a restart is over.
     Retry,

@@ -19,12 +19,12 @@ use crate::guard::{ExitGuard, ExitListener};
 use crate::path::{ChildId, Path};
 use crate::proto::{
     AdminReply, AdminRequestId, ChildFate, ChildInfo, ChildKey, Input, LifecycleChange, Output,
-    ReportContext, START_SLOW,
+    ReportContext, START_SLOW, StopKind,
 };
 use crate::record::{Availability, ChildRecord};
 
 use super::machine::SharedMachine;
-use super::record::{ChildListing, PendingAdminRequests, SupervisorRecord};
+use super::record::{AdminEffect, ChildListing, PendingAdminRequests, SupervisorRecord};
 
 /// Actor that runs the state machine of a supervisor.
 pub(super) type SupervisorActor = MachineActor<SharedMachine, SupervisorEffects, TokioClock>;
@@ -50,7 +50,8 @@ pub(super) struct SupervisorEffects {
     pub(super) children: BTreeMap<ChildKey, ChildEntry>,
     /// Receives the result of the first start of the children.
     pub(super) booted: Option<oneshot::Sender<Result<(), ExitReason>>>,
-    pub(super) ending: bool,
+    /// Kind of the shutdown, once it has begun.
+    pub(super) ending: Option<StopKind>,
     pub(super) finished: bool,
 }
 
@@ -129,17 +130,17 @@ impl SupervisorEffects {
     fn stop(&self, key: ChildKey) {
         let Some(entry) = self.children.get(&key) else { return };
         let Some(child) = entry.running.get() else { return };
-        let finish_within = self.machine.0.lock().finish_within(key);
+        let Some(plan) = self.machine.0.lock().stop_plan(key) else { return };
 
-        // A supervisor that gets no time for accepted work gives none to its own children.
+        // A supervisor stops its own children in the same way. Without time of its own, it has none for them.
         let record: &dyn Any = &*entry.record;
-        if finish_within.is_zero()
-            && let Some(supervisor) = record.downcast_ref::<SupervisorRecord>()
+        if let Some(supervisor) = record.downcast_ref::<SupervisorRecord>()
             && let Some(machine) = supervisor.machine()
         {
-            machine.lock().skip_accepted_work();
+            let kind = if plan.finish_within.is_zero() { StopKind::Abrupt } else { plan.kind };
+            machine.lock().note_requested_stop(kind);
         }
-        child.stop(finish_within);
+        child.stop(plan);
     }
 
     /// Returns the exit reason of a child that has exceeded its liveness bound.
@@ -153,7 +154,9 @@ impl SupervisorEffects {
     fn set_next_state(&mut self, key: ChildKey, next: ChildFate) {
         let Some(child) = self.children.get(&key) else { return };
         let next = match next {
-            ChildFate::Gone | ChildFate::Down if self.ending => self.state_after_end(child),
+            ChildFate::Gone | ChildFate::Down if self.ending.is_some() => {
+                self.state_after_end(child)
+            }
             next => next,
         };
         child.record.set_next_state(next);
@@ -167,23 +170,32 @@ impl SupervisorEffects {
 
     /// Returns the next state of a child after the end of its supervisor.
     fn state_after_end(&self, child: &ChildEntry) -> ChildFate {
-        if self.record.children.contains(&child.id) {
-            ChildFate::Restarting
-        } else {
+        if !self.record.children.contains(&child.id) {
             ChildFate::Gone
+        } else if self.ending == Some(StopKind::Final) {
+            ChildFate::Down
+        } else {
+            ChildFate::Restarting
         }
     }
 
     fn reply(&self, ticket: AdminRequestId, reply: AdminReply) {
         let Some(request) = self.requests.take(ticket) else { return };
-        if let (Some(child), AdminReply::Started { id, .. }) = (request.new_child, &reply) {
-            self.record.children.add(ChildSpec { id: Some(id.clone()), ..child });
-        }
-
-        if let Some(listing) = request.listing {
-            let entry = |child: &ChildEntry| (child.id.clone(), Arc::clone(&child.record));
-            let children = self.children.values().map(entry).collect();
-            drop(listing.send(ChildListing { path: self.path.clone(), children }));
+        match (request.effect, &reply) {
+            (AdminEffect::Keep(child), AdminReply::Started { id, .. }) => {
+                self.record.children.add(ChildSpec { id: Some(id.clone()), ..child });
+            }
+            (AdminEffect::List(listing), _) => {
+                let entry = |child: &ChildEntry| (child.id.clone(), Arc::clone(&child.record));
+                let children = self.children.values().map(entry).collect();
+                drop(listing.send(ChildListing { path: self.path.clone(), children }));
+            }
+            (AdminEffect::Kill, AdminReply::Child(info)) => {
+                if let Some(child) = self.running(info.key).filter(|_| info.state.has_actor()) {
+                    child.kill(None);
+                }
+            }
+            (AdminEffect::None | AdminEffect::Keep(_) | AdminEffect::Kill, _) => {}
         }
 
         // The caller may have stopped waiting.
@@ -325,13 +337,16 @@ impl Effects<SharedMachine> for SupervisorEffects {
                 self.guard.end.mark_started();
                 self.report_boot(Ok(()));
             }
-            Output::Ending => self.ending = true,
+            Output::Ending => {
+                self.ending = Some(self.machine.0.lock().shutdown_kind());
+                self.record.state.lock().is_ending = true;
+            }
             Output::Finish(reason) => self.finish(reason),
         }
     }
 
     fn observe(&mut self, machine: &SharedMachine) {
-        if !self.ending {
+        if self.ending.is_none() {
             return;
         }
 

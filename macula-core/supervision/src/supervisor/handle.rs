@@ -18,7 +18,7 @@ use crate::proto::{AdminReply, ChildCounts, ChildInfo, ChildKey, Input, Request,
 use crate::record::{Availability, wait_for};
 use crate::stopping::DrainHold;
 
-use super::record::SupervisorRecord;
+use super::record::{AdminEffect, SupervisorRecord};
 
 /// Stable handle to a supervisor, which survives restarts.
 ///
@@ -129,6 +129,16 @@ impl SupervisorHandle {
         tree.hold_drain(&path)
     }
 
+    /// Returns the runtime of the supervisor if it starts further children, or else its availability.
+    pub(crate) fn starting_runtime(&self) -> Result<tokio::runtime::Handle, Availability> {
+        let state = self.0.state.lock();
+        match &state.running {
+            Some(_) if state.is_ending => Err(Availability::Down),
+            Some(running) => Ok(running.runtime.clone()),
+            None => Err(state.status.presence),
+        }
+    }
+
     /// Returns the path with the tree, while the tree exists.
     pub(crate) fn position(&self) -> Option<(Path, Arc<SharedTreeContext>)> {
         self.0.position.with_tree()
@@ -138,13 +148,13 @@ impl SupervisorHandle {
         &self,
         request: Request<Launcher>,
     ) -> Result<AdminReply, AdminError> {
-        self.request_with_child(request, None).await
+        self.request_with(request, AdminEffect::None).await
     }
 
-    async fn request_with_child(
+    async fn request_with(
         &self,
         request: Request<Launcher>,
-        new_child: Option<ChildSpec>,
+        effect: AdminEffect,
     ) -> Result<AdminReply, AdminError> {
         let running = self.0.state.lock().running.clone().ok_or(AdminError::Unavailable)?;
         if self.would_wait_for_caller(&request) {
@@ -153,13 +163,26 @@ impl SupervisorHandle {
             ));
         }
 
-        let reply = running.request(request, new_child)?;
+        let stops_caller = self.stops_caller(&request);
+        let reply = running.request(request, effect)?;
         drop(running);
+        if stops_caller {
+            return Ok(AdminReply::Done);
+        }
         match reply.await {
             Ok(AdminReply::Refused(error)) => Err(error),
             Ok(reply) => Ok(reply),
             Err(_closed) => Err(AdminError::Unavailable),
         }
+    }
+
+    /// Returns true if a request terminates the calling actor. That stop waits for the caller, which so must not wait for it.
+    fn stops_caller(&self, request: &Request<Launcher>) -> bool {
+        let Request::Terminate(Target::Id(id)) = request else { return false };
+        let Some(caller) = current_actor().and_then(ExitGuard::of) else { return false };
+        self.position().is_some_and(|(path, tree)| {
+            caller.end.child().is_worker_of(tree.id) && path.join(id).contains(caller.end.path())
+        })
     }
 
     /// Returns true if a request waits for the start of the supervisor, and that start waits for the calling actor.
@@ -198,12 +221,18 @@ impl SupervisorHandle {
         let spec = child.for_machine();
         let restart = restart_override.unwrap_or(spec.policy.restart);
         // A temporary child starts only once, so no later incarnation of the supervisor needs it.
-        let new_child = (restart != Restart::Temporary).then_some(child);
-        self.request_with_child(Request::Start(spec), new_child).await.map(started_child)
+        let effect = if restart == Restart::Temporary {
+            AdminEffect::None
+        } else {
+            AdminEffect::Keep(child)
+        };
+        self.request_with(Request::Start(spec), effect).await.map(started_child)
     }
 
     /// OTP's `terminate_child`: stops a child and waits until it is down. A temporary child, and
-    /// any of a dynamic supervisor, leaves the list.
+    /// any of a dynamic supervisor, leaves the list, and its names are then free.
+    ///
+    /// An actor that terminates itself by its id gets `Ok` at once, because its stop waits for its handler.
     ///
     /// # Errors
     ///
@@ -213,7 +242,31 @@ impl SupervisorHandle {
     ///
     /// If the future is dropped, the child is stopped all the same.
     pub async fn terminate_child(&self, target: impl Into<Target>) -> Result<(), AdminError> {
-        self.request(Request::Terminate(target.into())).await.map(drop)
+        self.remove(Request::Terminate(target.into())).await
+    }
+
+    /// Sends a request that may remove a child, and waits until the names of removed children are free.
+    async fn remove(&self, request: Request<Launcher>) -> Result<(), AdminError> {
+        self.request(request).await?;
+        if let Some((_, tree)) = self.position() {
+            tree.wait_for_ending_references().await;
+        }
+        Ok(())
+    }
+
+    /// Kills a child as a crash would, and returns the incarnation that was killed.
+    ///
+    /// The kill takes effect at the child's next await. It is a failure: the supervisor restarts the child by its policy,
+    /// and the restart counts towards the intensity. A supervisor is killed with all its children.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError::NotFound`], [`AdminError::Refused`] if the child is not running, or an error if the supervisor is not.
+    pub async fn kill_child(&self, target: impl Into<Target>) -> Result<u64, AdminError> {
+        match self.request_with(Request::WhichOne(target.into()), AdminEffect::Kill).await? {
+            AdminReply::Child(child) if child.state.has_actor() => Ok(child.incarnation),
+            _ => Err(AdminError::Refused("the child is not running, so nothing was killed")),
+        }
     }
 
     /// OTP's `restart_child`: starts a child that is listed and down.
@@ -234,7 +287,7 @@ impl SupervisorHandle {
     ///
     /// [`AdminError`], if it runs or is about to.
     pub async fn delete_child(&self, target: impl Into<Target>) -> Result<(), AdminError> {
-        self.request(Request::Delete(target.into())).await.map(drop)
+        self.remove(Request::Delete(target.into())).await
     }
 
     /// Ends the wait of a child in back-off: it is started at once. Other children are not
@@ -247,8 +300,8 @@ impl SupervisorHandle {
         self.request(Request::Retry(target.into())).await.map(drop)
     }
 
-    /// Stops a running child in order and starts it again, with the siblings that its failure would
-    /// take along. Returns once the child is down and its next start is ordered.
+    /// Stops a running child gracefully and starts it again, with the siblings that its failure would
+    /// take along. Returns once they are down, and their next start is ordered.
     ///
     /// The restart counts neither towards the intensity nor as a failure for the back-off. A child
     /// in back-off is started at once.

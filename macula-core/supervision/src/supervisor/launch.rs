@@ -130,14 +130,18 @@ pub trait SupervisorInternals {
     #[must_use]
     fn escalate_give_up(self) -> Self;
 
-    /// Makes a dynamic supervisor stop its children in the reverse order of their first starts. The children that are
-    /// left after `limit` stop together.
+    /// Makes a dynamic supervisor stop its children in the reverse order of their first starts. After `limit`, each child
+    /// gets only a short turn, and then those that are left stop together.
     #[must_use]
     fn stop_in_order(self, limit: Duration) -> Self;
 
     /// Makes the workers below this supervisor begin no further handler once it stops.
     #[must_use]
     fn skip_accepted_work(self) -> Self;
+
+    /// Keeps the supervisor running while a sibling restarts, whatever the strategy of its parent.
+    #[must_use]
+    fn independent(self) -> Self;
 }
 
 impl SupervisorInternals for Supervisor {
@@ -160,6 +164,10 @@ impl SupervisorInternals for Supervisor {
 
     fn skip_accepted_work(self) -> Self {
         Self { skips_accepted_work: true, ..self }
+    }
+
+    fn independent(self) -> Self {
+        Self { is_independent: true, ..self }
     }
 }
 
@@ -204,6 +212,7 @@ impl SupervisorLaunch {
                 launcher.retries_first_start()
                     && launcher.record().status().presence != Availability::Up
             },
+            is_independent: |launcher: &Launcher| launcher.is_independent(),
             work_of: self.supervisor.work_of,
         };
         let specs = self.record.children.in_order().iter().map(ChildSpec::for_machine).collect();
@@ -248,7 +257,7 @@ impl StartChild for SupervisorLaunch {
             requests: Arc::clone(&requests),
             children: BTreeMap::new(),
             booted: Some(booted),
-            ending: false,
+            ending: None,
             finished: false,
         };
         let parts = MachineParts::new(machine, effects, TokioClock, inputs.clone());
@@ -261,8 +270,12 @@ impl StartChild for SupervisorLaunch {
             let cell = actor.get_cell();
             guard.watch(cell.clone());
 
-            let running =
-                RunningSupervisor { inputs: inputs.clone(), requests, cell: cell.clone() };
+            let running = RunningSupervisor {
+                inputs: inputs.clone(),
+                requests,
+                cell: cell.clone(),
+                runtime: tokio::runtime::Handle::current(),
+            };
             let mut unfinished = StopOnDrop(Some(inputs.clone()));
             record.open(&Arc::new(running), incarnation);
 
@@ -303,6 +316,10 @@ impl StartChild for SupervisorLaunch {
 
     fn record(&self) -> Arc<dyn ChildRecord> {
         Arc::clone(&self.record) as Arc<dyn ChildRecord>
+    }
+
+    fn is_independent(&self) -> bool {
+        self.supervisor.is_independent
     }
 
     fn children(&self) -> &[ChildSpec] {

@@ -16,7 +16,7 @@ use crate::error::AdminError;
 use crate::path::{ChildId, Path};
 use crate::policy::SupervisorFlags;
 use crate::proto::{
-    AdminReply, AdminRequestId, ChildFate, FailureRow, Input, Request, SupervisorMachine,
+    AdminReply, AdminRequestId, ChildFate, FailureRow, Input, Request, StopPlan, SupervisorMachine,
 };
 use crate::record::{ChildRecord, ChildStatus};
 
@@ -25,6 +25,8 @@ pub(super) struct SupervisorRecordState {
     pub(super) running: Option<Arc<RunningSupervisor>>,
     /// True once the parent has decided what follows the end of this incarnation.
     pub(super) decided: bool,
+    /// True once this incarnation has begun its shutdown.
+    pub(super) is_ending: bool,
     /// State machine of the current incarnation.
     pub(super) machine: Weak<Mutex<SupervisorMachine<Launcher>>>,
 }
@@ -43,8 +45,13 @@ pub(crate) struct SupervisorRecord {
 impl SupervisorRecord {
     pub(super) fn new(flags: SupervisorFlags, dynamic: bool, children: ChildSpecs) -> Self {
         let status = ChildStatus::new();
-        let state =
-            SupervisorRecordState { status, running: None, decided: true, machine: Weak::new() };
+        let state = SupervisorRecordState {
+            status,
+            running: None,
+            decided: true,
+            is_ending: false,
+            machine: Weak::new(),
+        };
         Self {
             position: TreePosition::default(),
             flags,
@@ -67,13 +74,14 @@ impl SupervisorRecord {
         }
     }
 
-    /// Tells the running incarnation that a child has begun to stop.
-    pub(crate) fn note_stopping(&self, id: &ChildId, incarnation: u64) {
-        let Some(machine) = self.machine() else { return };
+    /// Tells the running incarnation that a child has begun to stop. Returns how the child stops.
+    pub(crate) fn note_stopping(&self, id: &ChildId, incarnation: u64) -> Option<StopPlan> {
+        let machine = self.machine()?;
         let is_own_stop = machine.lock().on_stopping(TokioClock.now(), id, incarnation);
         if is_own_stop {
             self.wake();
         }
+        machine.lock().own_stop_plan(id)
     }
 
     /// Forgets the failures of all children, and starts those that wait for the supervisor's back-off.
@@ -89,6 +97,7 @@ impl SupervisorRecord {
         let mut state = self.state.lock();
         state.status.open(incarnation);
         state.decided = false;
+        state.is_ending = false;
         state.running = Some(Arc::clone(running));
         drop(state);
         self.change.notify_waiters();
@@ -212,18 +221,18 @@ pub(super) struct RunningSupervisor {
     pub(super) inputs: InputQueue<Input<Launcher>>,
     pub(super) requests: Arc<PendingAdminRequests>,
     pub(super) cell: ActorCell,
+    pub(super) runtime: tokio::runtime::Handle,
 }
 
 impl RunningSupervisor {
-    /// Sends a request. `new_child` is the child that is restarted with the supervisor if the
-    /// request starts it.
+    /// Sends a request.
     pub(super) fn request(
         &self,
         request: Request<Launcher>,
-        new_child: Option<ChildSpec>,
+        effect: AdminEffect,
     ) -> Result<oneshot::Receiver<AdminReply>, AdminError> {
         let (sender, reply) = oneshot::channel();
-        let pending = PendingAdminRequest { reply: sender, new_child, listing: None };
+        let pending = PendingAdminRequest { reply: sender, effect };
         let ticket = self.requests.add(pending)?;
         if let Err(_full) = self.inputs.try_push(Input::Request { ticket, request }) {
             drop(self.requests.take(ticket));
@@ -236,7 +245,7 @@ impl RunningSupervisor {
     pub(super) fn list(&self) -> oneshot::Receiver<ChildListing> {
         let (sender, listing) = oneshot::channel();
         let (reply, _unused) = oneshot::channel();
-        let pending = PendingAdminRequest { reply, new_child: None, listing: Some(sender) };
+        let pending = PendingAdminRequest { reply, effect: AdminEffect::List(sender) };
         if let Ok(ticket) = self.requests.add(pending) {
             // An overloaded supervisor must be visible too, and a sample adds only one request.
             self.inputs.push_unbounded(Input::Request { ticket, request: Request::Count });
@@ -261,9 +270,18 @@ pub(super) struct PendingAdminRequests {
 
 pub(super) struct PendingAdminRequest {
     pub(super) reply: oneshot::Sender<AdminReply>,
-    pub(super) new_child: Option<ChildSpec>,
-    /// Receives the records of the children, which the state machine does not know.
-    pub(super) listing: Option<oneshot::Sender<ChildListing>>,
+    pub(super) effect: AdminEffect,
+}
+
+/// Part of a request that needs specs, records or actors, which the state machine does not know. It precedes the reply.
+pub(super) enum AdminEffect {
+    None,
+    /// Keeps the spec of the started child, which is restarted with the supervisor.
+    Keep(ChildSpec),
+    /// Sends the records of the children.
+    List(oneshot::Sender<ChildListing>),
+    /// Kills the child that the reply describes.
+    Kill,
 }
 
 impl PendingAdminRequests {

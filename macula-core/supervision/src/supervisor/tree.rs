@@ -103,10 +103,9 @@ impl RunningTree {
     /// If the future is dropped, nothing is lost: the method can be called again.
     pub async fn wait(&self) -> ExitReason {
         let mut ended = self.ended.clone();
-        match ended.wait_for(Option::is_some).await {
-            Ok(reason) => reason.clone().unwrap_or(ExitReason::Cancelled),
-            Err(_gone) => ExitReason::Cancelled,
-        }
+        let reason = ended.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
+        self.tree.wait_for_ending_references().await;
+        reason.unwrap_or(ExitReason::Cancelled)
     }
 
     /// Stops the tree in order and waits for its end.

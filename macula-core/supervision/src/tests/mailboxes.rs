@@ -153,9 +153,9 @@ async fn stable_reference_reaches_each_incarnation_by_call_port_registry_and_gro
 }
 
 #[tokio::test(start_paused = true)]
-async fn stable_reference_follows_overflow_policy_until_end_of_stop() {
+async fn stable_reference_loses_only_what_mailbox_is_told_to_drop() {
     let cases =
-        [(Overflow::Refuse, 0..4), (Overflow::DropOldest, 96..100), (Overflow::Wait, 0..100)];
+        [(Overflow::Refuse, 0..100), (Overflow::DropOldest, 96..100), (Overflow::Wait, 0..100)];
     for (overflow, expected) in cases {
         let ledger = Ledger::default();
         let (spec, worker) =

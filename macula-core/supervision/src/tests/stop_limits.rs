@@ -79,8 +79,10 @@ async fn ordered_stop_reverses_first_starts_also_after_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_children_all_finish_and_delay_stop_by_limit_of_order_at_most() {
-    for (supervisor, seconds) in [(dynamic().stop_in_order(SECOND * 10), 14), (dynamic(), 4)] {
+async fn slow_children_all_finish_and_delay_stop_by_order_and_short_turns_at_most() {
+    for (supervisor, seconds) in
+        [(dynamic().stop_in_order(SECOND * 10), 10 + 2 + 4), (dynamic(), 4)]
+    {
         let log = StopLog::default();
         let workers = (0..20).map(|number| stopper(number, SECOND * 4, &log));
         let root = start(workers.fold(supervisor, Supervisor::child)).await;
@@ -90,6 +92,18 @@ async fn slow_children_all_finish_and_delay_stop_by_limit_of_order_at_most() {
         assert_eq!((TokioClock.now() - began).as_secs(), seconds);
         assert_eq!(log.lock().len(), 20);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn quick_children_keep_their_order_behind_slow_ones() {
+    let log = StopLog::default();
+    let quick = [(0, Duration::ZERO), (1, SECOND / 5)];
+    let workers = quick.into_iter().chain((2..7).map(|number| (number, SECOND * 4)));
+    let workers = workers.map(|(number, time)| stopper(number, time, &log));
+    start(workers.fold(dynamic().stop_in_order(SECOND * 10), Supervisor::child)).await.stop().await;
+
+    log.lock().retain(|number| *number < 2);
+    assert_eq!(*log.lock(), [1, 0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -70,6 +70,9 @@ pub(super) struct GuardedState<A: Actor> {
     waker: ActorWaker,
     /// Exit of another actor, if that was the last event. A stop that follows at once is its consequence.
     linked_exit: Option<Box<LinkedExit>>,
+    /// True once the actor has gone on after the exit of another one. It then has a handler of its own for exits, and so
+    /// a later stop is its own decision, and not ractor's default.
+    handles_exits: bool,
     /// Task that wakes the actor at the deadline of its stop.
     stop_timer: Option<JoinSet<()>>,
     /// True once this wrapper has stopped the actor for its supervisor.
@@ -252,7 +255,11 @@ impl<A: Actor> Supervised<A> {
         &self,
         guarded: &mut GuardedState<A>,
     ) -> Result<Option<MailboxEntry<A::Msg>>, ExitReason> {
-        let step = self.record.step();
+        let mut step = self.record.step();
+        while let QueueStep::Discard(chain) = step {
+            self.record.discard_all(chain);
+            step = self.record.step();
+        }
         let is_collecting = matches!(step, QueueStep::Collect);
         self.delivery.is_collecting.store(is_collecting, Ordering::Relaxed);
 
@@ -265,7 +272,7 @@ impl<A: Actor> Supervised<A> {
                     message.map(|message| MailboxEntry::new(message, MailboxSender::ActorRef))
                 );
             }
-            QueueStep::Collect | QueueStep::Idle => {}
+            QueueStep::Collect | QueueStep::Idle | QueueStep::Discard(_) => {}
             QueueStep::WaitUntil(deadline) => {
                 guarded.stop_timer.get_or_insert_with(|| self.wake_at(deadline));
             }
@@ -293,7 +300,7 @@ impl<A: Actor> Supervised<A> {
         let path = self.guard.end.path();
         let count = self.record.queue().senders.tasks;
         if count > 0 {
-            tracing::warn!(%path, count, "dropped unfinished piped futures or forwarded sequences at the stop of an actor");
+            tracing::warn!(%path, count, "dropped unfinished piped futures at the stop of an actor: raise its `shutdown` limit, or use `pipe_until_stop` for a future that only waits");
         }
 
         if self.record.queue().awaits_own_stop() {
@@ -324,14 +331,14 @@ impl<A: Actor> Supervised<A> {
 }
 
 /// Way in which the code of an actor has failed.
-enum ActorFailure {
+pub(crate) enum ActorFailure {
     Error(ActorProcessingErr),
     Panic(ExitReason),
 }
 
 /// Records an error or a panic as the exit reason. Returns the error that ractor would report for it.
 #[cold]
-fn record_failure(guard: &ExitGuard, failure: ActorFailure) -> ActorProcessingErr {
+pub(crate) fn record_failure(guard: &ExitGuard, failure: ActorFailure) -> ActorProcessingErr {
     let (reason, error) = match failure {
         ActorFailure::Error(error) if error.is::<Ignore>() && !guard.end.has_started() => {
             (ExitReason::Normal, error)
@@ -374,6 +381,7 @@ impl<A: Actor> PlainActor for Supervised<A> {
             expected: ExpectedMessages::new(),
             waker,
             linked_exit: None,
+            handles_exits: false,
             stop_timer: None,
             is_shut_down: false,
             _guard: Arc::clone(&self.guard),
@@ -415,7 +423,7 @@ impl<A: Actor> PlainActor for Supervised<A> {
     ) -> Result<(), ActorProcessingErr> {
         // An actor may also answer an exit with `drain`, and then ends later.
         if myself.get_status() != ActorStatus::Draining {
-            guarded.linked_exit = None;
+            guarded.handles_exits |= guarded.linked_exit.take().is_some();
         }
         if self.has_ended() {
             return Ok(());
@@ -475,6 +483,7 @@ impl<A: Actor> PlainActor for Supervised<A> {
                 is_requested: deadline.is_some(),
                 normal_stops: self.record.options.normal_stops.clone(),
                 linked_exit: guarded.linked_exit.take(),
+                handles_exits: guarded.handles_exits,
             };
             self.stop_reasons.await_text(&myself.get_cell(), &self.guard.end, context);
         }

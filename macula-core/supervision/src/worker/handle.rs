@@ -4,11 +4,14 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use ractor::{ActorRef, RpcReplyPort, SpawnErr};
 
 use crate::clock::{Clock as _, TokioClock};
+use crate::event::DeadLetterReason;
 use crate::exit::ExitReason;
-use crate::mailbox::{MailboxStats, SendError};
+use crate::guard::ExitGuard;
+use crate::mailbox::{Mailbox, MailboxStats, SendError, SendTarget, send_waiting};
 use crate::path::Path;
 use crate::record::Availability;
 
@@ -36,12 +39,41 @@ pub enum ActorCallError {
         "the actor ended or dropped the request before it responded; the request may have been handled"
     )]
     NoReply,
+    /// The method of an [`#[actor]`](macro@crate::actor) has panicked, or has returned an error that fails the actor.
+    #[error("the actor has failed while it handled the request; the log of its node has the cause")]
+    Failed,
+    /// The actor has skipped the request, because it could not have responded in time.
+    #[error("the request was refused: the actor is too far behind to respond in time")]
+    Behind,
+    /// The caller is a handler of the same actor, which handles no other request until that handler ends.
+    #[error(
+        "the request was refused: an actor cannot wait for its own reply; use `cx.tell` or `cx.pipe`"
+    )]
+    OwnHandler,
+    /// The request needed the start of an [actor on demand](crate::actor::OnDemand), and that start has failed.
+    #[error(
+        "the request was refused: the actor has failed to start; the log of its node has the cause"
+    )]
+    StartFailed,
+    /// The request needed the start of an [actor on demand](crate::actor::OnDemand), and too many of them run.
+    #[error("the request was refused: the supervisor already has its maximum of {0} actors")]
+    ChildrenMax(usize),
+}
+
+/// The message is dropped.
+impl<M> From<SendError<M>> for ActorCallError {
+    fn from(error: SendError<M>) -> Self {
+        match error {
+            SendError::Full { capacity, .. } => Self::Full { capacity },
+            SendError::Unavailable { presence, .. } => Self::Unavailable(presence),
+        }
+    }
 }
 
 /// Stable handle to a supervised actor that takes messages of type `M`.
 ///
 /// The handle refers to the actor's position in the tree. The actor behind it may be restarted any
-/// number of times. The child's [`Mailbox`](crate::Mailbox) configures what happens to
+/// number of times. The child's [`Mailbox`] configures what happens to
 /// messages meanwhile. Messages of one sender arrive in order. Clones are cheap and refer to the
 /// same actor.
 ///
@@ -131,7 +163,7 @@ impl<M: ractor::Message> Handle<M> {
     ///
     /// If the future is dropped before it is ready, the message was not sent, and is dropped.
     pub async fn send(&self, message: M) -> Result<(), SendError<M>> {
-        self.record.send(message, &mut SendRoute::Handle).await
+        send_waiting(RoutedSend { record: &self.record, route: SendRoute::Handle }, message).await
     }
 
     /// Sends a request and waits for the reply, up to the mailbox's `call_timeout`.
@@ -157,16 +189,13 @@ impl<M: ractor::Message> Handle<M> {
         let message = request(RpcReplyPort::from((port, timeout)));
 
         let call = async {
-            self.send(message).await.map_err(|error| match error {
-                SendError::Full { capacity, .. } => ActorCallError::Full { capacity },
-                SendError::Unavailable { presence, .. } => ActorCallError::Unavailable(presence),
-            })?;
+            self.send(message).await?;
             response.await.map_err(|_closed| ActorCallError::NoReply)
         };
         with_timeout(timeout, call).await.unwrap_or(Err(ActorCallError::Timeout(timeout)))
     }
 
-    /// Returns a handle whose calls have another time limit than that of the [`Mailbox`](crate::Mailbox).
+    /// Returns a handle whose calls have another time limit than that of the [`Mailbox`].
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self { record: Arc::clone(&self.record), call_timeout: Some(timeout) }
@@ -178,7 +207,7 @@ impl<M: ractor::Message> Handle<M> {
     ///
     /// If the future is dropped, nothing happens.
     pub async fn wait_capacity(&self) {
-        self.record.wait_capacity(&SendRoute::Handle).await;
+        self.record.wait_capacity().await;
     }
 
     /// Waits until the actor runs, and returns its incarnation, or `None` if it will not run.
@@ -208,6 +237,22 @@ impl<M: ractor::Message> Handle<M> {
         self.record.wait_exit(incarnation).await
     }
 
+    /// Kills the actor as a crash would, and returns its next incarnation once that runs, or `None` if none follows.
+    ///
+    /// If the actor is not running, this waits for its start first.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the actor may be killed all the same.
+    #[doc(alias = "crash")]
+    pub async fn kill_actor(&self) -> Option<u64> {
+        let incarnation = self.ready().await?;
+        if let Some(actor) = self.record.cell() {
+            ExitGuard::kill(actor.get_id().pid());
+        }
+        self.wait_restarted(incarnation).await
+    }
+
     /// Returns the actor of the current incarnation, for code that needs a plain ractor reference.
     ///
     /// The reference ends with the incarnation, and no full mailbox refuses its messages. See also
@@ -219,9 +264,9 @@ impl<M: ractor::Message> Handle<M> {
 
     /// Returns an `ActorRef` that reaches each incarnation, for code that knows only ractor.
     ///
-    /// The reference works with `call_t!`, `OutputPort` and groups, and keeps messages until the first start. Each message
-    /// is passed on as by [`send`](Self::send). An `ActorRef` can neither refuse nor make its sender wait. So a refused
-    /// message is a dead letter, and messages that have to wait do so without a bound.
+    /// The reference works with `call_t!`, `OutputPort` and groups. An `ActorRef` can neither refuse a message nor make its
+    /// sender wait. So the mailbox keeps its messages beyond the capacity, unless it [drops the oldest](crate::Overflow), and
+    /// while the actor is about to start. They show in the length. A message to a worker that stays down is a dead letter.
     ///
     /// The reference ends when the worker is removed, or its tree stops. `stop`, `kill`, links and monitors concern the
     /// reference, and not the worker.
@@ -253,13 +298,85 @@ impl<M: ractor::Message> Handle<M> {
 pub trait HandleInternals<M> {
     /// Sends a message as [`Handle::send`] does, and waits for its handler. Returns true if the handler has succeeded.
     fn deliver(&self, message: M) -> impl Future<Output = Result<bool, SendError<M>>> + Send;
+
+    /// Counts a message as a dead letter, because the actor is down and the sender cannot be told.
+    fn count_dead_letter(&self);
+}
+
+/// Handle of either kind of actor, for code that depends on whether the actor runs.
+pub trait WorkerHandle: Send + Sync + 'static {
+    /// Returns a handle that does not know the type of the actor.
+    #[doc(hidden)]
+    fn lifecycle(&self) -> Arc<dyn WorkerLifecycle>;
+}
+
+/// Starts and exits of a worker.
+#[doc(hidden)]
+pub trait WorkerLifecycle: Send + Sync {
+    /// Waits until the actor runs in a later incarnation, also if only a request can start it. Returns `None` once the
+    /// worker is removed, or its tree has stopped.
+    fn wait_revived(&self, incarnation: u64) -> BoxFuture<'_, Option<u64>>;
+
+    /// Waits until an incarnation has ended.
+    fn wait_exit(&self, incarnation: u64) -> BoxFuture<'_, Option<ExitReason>>;
+}
+
+impl<H: WorkerHandle> WorkerHandle for Arc<H> {
+    fn lifecycle(&self) -> Arc<dyn WorkerLifecycle> {
+        H::lifecycle(self)
+    }
+}
+
+impl<M: ractor::Message> WorkerHandle for Handle<M> {
+    fn lifecycle(&self) -> Arc<dyn WorkerLifecycle> {
+        Arc::clone(&self.record) as Arc<dyn WorkerLifecycle>
+    }
+}
+
+impl<M: ractor::Message> WorkerLifecycle for WorkerRecord<M> {
+    fn wait_revived(&self, incarnation: u64) -> BoxFuture<'_, Option<u64>> {
+        Box::pin(self.wait_revived(incarnation))
+    }
+
+    fn wait_exit(&self, incarnation: u64) -> BoxFuture<'_, Option<ExitReason>> {
+        Box::pin(self.wait_exit(incarnation))
+    }
 }
 
 impl<M: ractor::Message> HandleInternals<M> for Handle<M> {
     async fn deliver(&self, message: M) -> Result<bool, SendError<M>> {
         let (receipt, handled) = tokio::sync::oneshot::channel();
-        self.record.send(message, &mut SendRoute::WithReceipt(Some(receipt))).await?;
+        let route = SendRoute::WithReceipt(Some(receipt));
+        send_waiting(RoutedSend { record: &self.record, route }, message).await?;
         Ok(handled.await.is_ok())
+    }
+
+    fn count_dead_letter(&self) {
+        self.record.discard_one((), DeadLetterReason::Ended);
+    }
+}
+
+/// Send of one message by a handle.
+struct RoutedSend<'a, M> {
+    record: &'a WorkerRecord<M>,
+    route: SendRoute,
+}
+
+impl<M: ractor::Message> SendTarget<M> for RoutedSend<'_, M> {
+    fn try_send(&mut self, message: M) -> Result<(), SendError<M>> {
+        self.record.try_send(message, &mut self.route)
+    }
+
+    fn mailbox(&self) -> Mailbox {
+        self.record.mailbox_in_effect()
+    }
+
+    fn wait_capacity(&self) -> impl Future<Output = ()> + Send {
+        self.record.wait_capacity()
+    }
+
+    fn wait_started(&self) -> impl Future<Output = Option<u64>> + Send {
+        self.record.wait_started(0)
     }
 }
 
@@ -267,7 +384,7 @@ impl<M: ractor::Message> HandleInternals<M> for Handle<M> {
 ///
 /// A timer is a large part of the cost of a call to an idle actor. So the actor runs first, and the
 /// timer is set only if the future still waits.
-async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
+pub(crate) async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
     let begin = TokioClock.now();
     tokio::pin!(future);
     tokio::select! {

@@ -12,6 +12,8 @@ pub(super) struct MessageOptions<M> {
     /// False for tasks and state machines, whose only message makes them run.
     pub(super) has_messages: bool,
     pub(super) stop_message: Option<Box<dyn Fn() -> M + Send + Sync>>,
+    /// Function that tells the running task of its stop.
+    pub(super) signal_stop: Option<Box<dyn Fn() + Send + Sync>>,
     /// Texts of `stop` that are no failures.
     pub(super) normal_stops: Vec<Arc<str>>,
     pub(super) variant_names: Option<Box<VariantNames<M>>>,

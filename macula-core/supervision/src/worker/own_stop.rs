@@ -5,6 +5,7 @@ use std::pin::pin;
 
 use crate::context::TreePosition;
 use crate::path::ChildId;
+use crate::proto::StopPlan;
 
 /// Runs the last code of an incarnation, and tells the supervisor when that code first waits.
 ///
@@ -27,11 +28,9 @@ pub(super) async fn within_stop_limit<F: Future>(
     .await
 }
 
-fn report_stopping(position: &TreePosition, incarnation: u64) {
-    if let Some((path, tree)) = position.with_tree()
-        && let Some(parent) = path.parent()
-        && let Some(supervisor) = tree.supervisor(&parent)
-    {
-        supervisor.note_stopping(&ChildId::unchecked(path.name()), incarnation);
-    }
+/// Tells the supervisor that an incarnation has begun to stop. Returns how it stops.
+pub(crate) fn report_stopping(position: &TreePosition, incarnation: u64) -> Option<StopPlan> {
+    let (path, tree) = position.with_tree()?;
+    let supervisor = tree.supervisor(&path.parent()?)?;
+    supervisor.note_stopping(&ChildId::unchecked(path.name()), incarnation)
 }

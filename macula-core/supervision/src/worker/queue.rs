@@ -17,14 +17,10 @@ use ractor::ActorStatus;
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use crate::clock::{Clock as _, TokioClock, deadline_after};
+use crate::stop_signal::FinishTime;
 use crate::wake_up::{ActorWaker, EmptyCheck};
 
 use super::sent::MailboxSender;
-
-/// Maximum number of collections in a stop that find only messages which the actor may have caused itself. An actor that
-/// keeps sending to itself would otherwise use the whole time of each stop.
-const STOP_ROUNDS_MAX: u32 = 128;
 
 pub(super) struct MailboxEntry<M> {
     pub(super) message: M,
@@ -52,6 +48,8 @@ pub(super) enum QueueStep<M> {
     WaitUntil(Instant),
     /// Handle the message that asks the actor to stop, and then call [`WorkerQueue::end_handler`].
     AskToStop,
+    /// Drop the messages of a chain that a stop has cut, and take the next step.
+    Discard(VecDeque<MailboxEntry<M>>),
     Stop,
 }
 
@@ -64,9 +62,8 @@ enum StopMessage {
 }
 
 struct GracefulStop {
-    /// Time for the accepted work. A stop for a restart has none.
-    limit: Duration,
-    deadline: Instant,
+    time: FinishTime,
+    /// Number of collections in a row that have found messages which the actor may have caused itself.
     rounds: u32,
     message: StopMessage,
 }
@@ -74,8 +71,10 @@ struct GracefulStop {
 /// Numbers of the tasks from which a stop expects further messages.
 #[derive(Default, Clone, Copy)]
 pub(super) struct PendingSenders {
-    /// Piped futures, and sequences that have an item.
+    /// Piped futures.
     pub(super) tasks: usize,
+    /// Forwarded sequences, which close themselves at a stop.
+    pub(super) sources: usize,
     /// Stable references that may have messages.
     pub(super) references: usize,
 }
@@ -92,7 +91,7 @@ pub(super) struct WorkerQueue<M> {
     collection: Option<EmptyCheck>,
     /// Number of incoming messages that are older than the current attempt of the collection.
     due: usize,
-    stop: Option<GracefulStop>,
+    stop: Option<Box<GracefulStop>>,
     pub(super) senders: PendingSenders,
 }
 
@@ -126,19 +125,22 @@ impl<M> WorkerQueue<M> {
     }
 
     pub(super) fn stop_deadline(&self) -> Option<Instant> {
-        self.stop.as_ref().map(|stop| stop.deadline)
+        self.stop.as_ref().map(|stop| stop.time.deadline)
     }
 
     /// Returns the time for the accepted work, during a stop that has some.
     pub(super) fn finish_limit(&self) -> Option<Duration> {
-        self.stop.as_ref().map(|stop| stop.limit).filter(|limit| !limit.is_zero())
+        self.stop.as_ref().map(|stop| stop.time.limit).filter(|limit| !limit.is_zero())
     }
 
-    /// Returns true if a stop has reached its limits.
+    /// Returns true if a stop has reached its deadline.
     pub(super) fn gives_up(&self) -> bool {
-        self.stop
-            .as_ref()
-            .is_some_and(|stop| stop.rounds > STOP_ROUNDS_MAX || TokioClock.now() >= stop.deadline)
+        self.stop.as_ref().is_some_and(|stop| stop.time.is_over())
+    }
+
+    /// Returns true while a stop leaves time for further items of sequences.
+    pub(super) fn takes_items(&self) -> bool {
+        self.stop.as_ref().is_some_and(|stop| stop.time.takes_work(self.senders.tasks > 0))
     }
 
     /// Returns true if the actor has got its stop message, or should have.
@@ -170,9 +172,9 @@ impl<M> WorkerQueue<M> {
     }
 
     pub(super) fn request_stop(&mut self, limit: Duration, has_message: bool) {
-        let deadline = deadline_after(TokioClock.now(), limit);
         let message = if has_message { StopMessage::Due } else { StopMessage::None };
-        self.stop = Some(GracefulStop { limit, deadline, rounds: 0, message });
+        self.stop =
+            Some(Box::new(GracefulStop { time: FinishTime::from_now(limit), rounds: 0, message }));
         // An attempt that has begun may have missed messages that are older than the stop.
         self.note_input();
         self.wake();
@@ -286,29 +288,48 @@ impl<M> WorkerQueue<M> {
     /// Returns the action of a stop after a collection, or `None` if a message comes first.
     fn step_of_stop(&mut self) -> Option<QueueStep<M>> {
         let is_empty = self.len() == 0;
-        let has_handle_messages =
-            self.collected.iter().any(|queued| queued.origin == MailboxSender::Handle);
+        let has_handle_messages = self.collected.iter().any(|queued| queued.origin.is_handle());
+        let PendingSenders { tasks, sources, references } = self.senders;
         let stop = self.stop.as_mut()?;
 
         // The first round has the messages to the `ActorRef` that are older than the stop.
         let has_older_messages =
-            has_handle_messages || self.senders.references > 0 || (stop.rounds == 0 && !is_empty);
+            has_handle_messages || references + sources > 0 || (stop.rounds == 0 && !is_empty);
         if stop.message == StopMessage::Due && !has_older_messages {
             stop.message = StopMessage::Sent;
             return Some(QueueStep::AskToStop);
         }
 
-        if !is_empty {
-            let is_expected = self.senders.references > 0 || stop.message == StopMessage::Sent;
-            stop.rounds += u32::from(!is_expected);
-            return None;
+        if is_empty {
+            // A later message begins a new chain.
+            stop.rounds = 1;
+            if tasks + sources + references == 0 && stop.message == StopMessage::None {
+                return Some(QueueStep::Stop);
+            }
+            self.is_active = false;
+            return Some(QueueStep::WaitUntil(stop.time.deadline));
         }
 
-        let has_senders = self.senders.tasks + self.senders.references > 0;
-        if has_senders || stop.message != StopMessage::None {
-            self.is_active = false;
-            return Some(QueueStep::WaitUntil(stop.deadline));
+        let is_expected = references + sources > 0 || stop.message == StopMessage::Sent;
+        stop.rounds = stop.rounds.saturating_add(u32::from(!is_expected));
+        if stop.time.continues_chain(stop.rounds, tasks > 0) {
+            return None;
         }
-        Some(QueueStep::Stop)
+        self.cut_chain()
+    }
+
+    /// Ends a chain of the actor's messages to itself. The results of work that has begun are still handled.
+    fn cut_chain(&mut self) -> Option<QueueStep<M>> {
+        let is_result = |queued: &MailboxEntry<M>| queued.origin == MailboxSender::Sequence;
+        let has_results = self.collected.iter().chain(&self.incoming).any(is_result);
+        if !has_results && self.senders.tasks + self.senders.sources == 0 {
+            return Some(QueueStep::Stop);
+        }
+
+        let (results, chain): (VecDeque<_>, VecDeque<_>) =
+            std::mem::take(&mut self.collected).into_iter().partition(is_result);
+        self.collected = results;
+        self.used -= chain.iter().filter(|queued| queued.origin.uses_capacity()).count();
+        (!chain.is_empty()).then_some(QueueStep::Discard(chain))
     }
 }

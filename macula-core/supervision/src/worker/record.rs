@@ -11,23 +11,23 @@
 
 use std::collections::VecDeque;
 use std::mem::discriminant;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Weak};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use ractor::{ActorCell, ActorStatus, MessagingErr, SpawnErr};
 use tokio::sync::{Notify, oneshot};
 
-use crate::blocking::{blocked_for, current_actor};
+use crate::blocking::current_actor;
 use crate::context::{SharedTreeContext, TreePosition};
-use crate::event::{DeadLetterReason, TreeEventKind};
+use crate::event::DeadLetterReason;
 use crate::exit::ExitReason;
-use crate::mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting};
+use crate::mailbox::{Mailbox, MailboxStats, Overflow, SendError, WhileRestarting, drop_message};
 use crate::path::Path;
-use crate::proto::{ChildFate, FailureRow};
-use crate::record::{Availability, ChildRecord, ChildStatus, WorkerLoad, wait_for};
+use crate::proto::{ChildFate, FailureRow, StopPlan};
+use crate::record::{
+    Availability, ChildRecord, ChildStatus, LastExit, NameSlot, WorkerLoad, release_name, wait_for,
+};
 use crate::wake_up::ActorWaker;
 
 use super::activity::WorkerActivity;
@@ -40,6 +40,7 @@ pub(super) enum SendRoute {
     Handle,
     /// A handle whose caller waits for the end of the handler. An accepted message takes the channel.
     WithReceipt(Option<oneshot::Sender<()>>),
+    /// A sender that cannot be told of a refusal. Its messages are kept beyond the capacity, and until the next start.
     StableReference,
 }
 
@@ -68,8 +69,8 @@ struct WorkerRecordState<M> {
     references: Vec<ActorCell>,
     /// True once the log has a line about a single dropped message, since the last start.
     has_logged_drop: bool,
-    /// Last incarnation that has ended with everything that it owned, and its exit reason.
-    last_exit: Option<(u64, ExitReason)>,
+    name: Weak<NameSlot>,
+    last_exit: LastExit,
     /// Last incarnation that has ended in a handler, and the variant of that message.
     failed_message: Option<(u64, String)>,
     stats: MailboxStats,
@@ -88,23 +89,46 @@ impl<M> WorkerRecordState<M> {
         if cell.get_status() >= ActorStatus::Draining {
             return false;
         }
+
+        // Once a reference has passed on what it had at the stop, its messages are for the next incarnation, if one follows.
+        let is_reference = matches!(route, SendRoute::StableReference);
+        let is_for_this_one = self.queue.senders.references > 0 || !self.expects_start();
         self.status.presence == Availability::Up
-            || matches!(route, SendRoute::StableReference)
+            || (is_reference && is_for_this_one)
             || current_actor() == Some(cell.get_id().pid())
     }
 
-    /// Returns the number of messages that are kept for the next incarnation, or `None` if there is no stash.
-    fn stash_capacity(&self) -> Option<usize> {
-        // No restart follows a stop that finishes the accepted work.
-        if self.queue.finish_limit().is_some() {
-            return None;
-        }
-        match (self.status.presence, self.mailbox.absence) {
-            (Availability::Restarting | Availability::Unborn, WhileRestarting::Stash(max)) => {
-                Some(max)
-            }
+    const fn expects_start(&self) -> bool {
+        matches!(self.status.presence, Availability::Restarting | Availability::Unborn)
+    }
+
+    /// Returns the number of messages of handles that are kept for the next incarnation, or `None` if there is no stash.
+    const fn stash_capacity(&self) -> Option<usize> {
+        match self.mailbox.absence {
+            WhileRestarting::Stash(max) if self.expects_start() => Some(max),
             _ => None,
         }
+    }
+
+    /// Moves the messages for the next incarnation into the stash, and returns all others.
+    fn stash_rest(&mut self) -> VecDeque<MailboxEntry<M>> {
+        // Only messages of handles are stashed. The others, such as timers, are meant for this incarnation.
+        let capacity = self.stash_capacity();
+        let mut queue = std::mem::replace(&mut self.queue, WorkerQueue::new());
+        let (mut waiting, mut dead): (VecDeque<_>, VecDeque<_>) =
+            std::iter::from_fn(|| queue.pop())
+                .partition(|queued| queued.origin.is_handle() && capacity.is_some());
+        waiting.append(&mut self.stash);
+
+        for queued in waiting {
+            let has_room = capacity.is_some_and(|capacity| self.stash.len() < capacity);
+            if has_room || (queued.origin == MailboxSender::Reference && self.expects_start()) {
+                self.stash.push_back(queued);
+            } else {
+                dead.push_back(queued);
+            }
+        }
+        dead
     }
 
     fn refuse_as_unavailable(&mut self, message: M) -> SendError<M> {
@@ -121,18 +145,21 @@ impl<M> WorkerRecordState<M> {
     fn accept(&mut self, message: M, route: &mut SendRoute) -> MailboxEntry<M> {
         self.stats.accepted += 1;
         let mut queued = MailboxEntry::new(message, MailboxSender::Handle);
-        if let SendRoute::WithReceipt(receipt) = route {
-            queued.receipt = receipt.take();
+        match route {
+            SendRoute::Handle => {}
+            SendRoute::WithReceipt(receipt) => queued.receipt = receipt.take(),
+            SendRoute::StableReference => queued.origin = MailboxSender::Reference,
         }
         queued
     }
 
-    /// Ends the stable references. Their remaining messages become dead letters.
-    fn end_references(&mut self) {
-        for reference in self.references.drain(..) {
+    /// Ends the stable references, and returns them. Their remaining messages become dead letters.
+    fn end_references(&mut self) -> Vec<ActorCell> {
+        for reference in &self.references {
             // The program may have stopped the reference.
             reference.drain().ok();
         }
+        std::mem::take(&mut self.references)
     }
 }
 
@@ -178,7 +205,8 @@ impl<M> WorkerRecord<M> {
                 stash: VecDeque::new(),
                 references: Vec::new(),
                 has_logged_drop: false,
-                last_exit: None,
+                name: Weak::new(),
+                last_exit: LastExit::default(),
                 failed_message: None,
                 stats: MailboxStats::default(),
             }),
@@ -269,7 +297,7 @@ impl<M> WorkerRecord<M> {
     }
 
     /// Waits until a message is taken out, or the child starts or stops.
-    pub(super) async fn wait_capacity(&self, route: &SendRoute) {
+    pub(super) async fn wait_capacity(&self) {
         // The sender registers before it checks the capacity. So a message that the actor takes
         // either shows in the check, or causes a notification.
         let _waiting = WaitingSender::new(self);
@@ -279,7 +307,7 @@ impl<M> WorkerRecord<M> {
         change.as_mut().enable();
         space.as_mut().enable();
 
-        if !self.has_capacity(route) {
+        if !self.has_capacity() {
             tokio::select! {
                 () = change => {}
                 () = space => {}
@@ -288,9 +316,9 @@ impl<M> WorkerRecord<M> {
     }
 
     /// Returns `false` if the next message would be refused for lack of capacity.
-    fn has_capacity(&self, route: &SendRoute) -> bool {
+    fn has_capacity(&self) -> bool {
         let state = self.state.lock();
-        let capacity = if state.accepts(route) {
+        let capacity = if state.accepts(&SendRoute::Handle) {
             Some(state.mailbox.capacity)
         } else {
             state.stash_capacity()
@@ -307,34 +335,26 @@ impl<M> WorkerRecord<M> {
     /// Waits until the child runs in a later incarnation than `incarnation`, and returns that one,
     /// or `None` if the child will not run.
     pub(super) async fn wait_started(&self, incarnation: u64) -> Option<u64> {
-        wait_for(&self.change, || match self.status() {
-            ChildStatus { presence: Availability::Up, incarnation: current, .. }
-                if current > incarnation =>
-            {
-                Some(Some(current))
-            }
-            ChildStatus { presence: Availability::Down | Availability::Gone, .. } => Some(None),
-            _ => None,
+        wait_for(&self.change, || self.status().start_after(incarnation)).await
+    }
+
+    /// As [`wait_started`](Self::wait_started), but also waits while only a request can start the child.
+    pub(super) async fn wait_revived(&self, incarnation: u64) -> Option<u64> {
+        wait_for(&self.change, || self.position.revival(self.status(), incarnation)).await
+    }
+
+    /// Waits until an incarnation has ended with everything that it owned.
+    pub(super) async fn wait_exit(&self, incarnation: u64) -> Option<ExitReason> {
+        wait_for(&self.change, || {
+            let state = self.state.lock();
+            state.last_exit.of(incarnation, &state.status)
         })
         .await
     }
 
-    /// Waits until an incarnation has ended with everything that it owned, and returns the exit
-    /// reason. Returns `None` if a later one has ended since, or if there will be no such
-    /// incarnation.
-    pub(super) async fn wait_exit(&self, incarnation: u64) -> Option<ExitReason> {
-        wait_for(&self.change, || {
-            let state = self.state.lock();
-            match &state.last_exit {
-                Some((last, reason)) if *last == incarnation => return Some(Some(reason.clone())),
-                Some((last, _)) if *last > incarnation => return Some(None),
-                Some(_) | None => {}
-            }
-
-            let ChildStatus { presence, incarnation: last, .. } = state.status;
-            (presence == Availability::Gone && last < incarnation).then_some(None)
-        })
-        .await
+    /// Waits until the running incarnation is requested to stop.
+    pub(super) async fn wait_stopping(&self) {
+        wait_for(&self.change, || self.queue().stop_deadline()).await;
     }
 
     /// Notes that the actor has taken a message from ractor's mailbox, and handles it at once.
@@ -355,6 +375,10 @@ impl<M> WorkerRecord<M> {
         if has_sent_messages && state.queue.stop_deadline().is_some() {
             state.queue.note_input();
         }
+        // The stash of the start has been delivered, so no new message can overtake it.
+        if state.queue.len() == 0 {
+            state.uses_queue = state.mailbox.takes_back();
+        }
         state.queue.step()
     }
 
@@ -374,7 +398,7 @@ impl<M> WorkerRecord<M> {
     }
 
     /// Sends the item of a sequence, past the capacity. The channel gets a value when its handler has succeeded.
-    pub(crate) fn send_item(&self, message: M) -> oneshot::Receiver<()> {
+    pub(super) fn send_item(&self, message: M) -> oneshot::Receiver<()> {
         let (receipt, handled) = oneshot::channel();
         let mut state = self.state.lock();
         if state.open_incarnation.is_some() {
@@ -385,12 +409,6 @@ impl<M> WorkerRecord<M> {
             self.discard_one(message, DeadLetterReason::Ended);
         }
         handled
-    }
-
-    /// Makes a graceful stop wait for the calling task, until the returned value is dropped.
-    pub(crate) fn hold_stop(self: &Arc<Self>) -> StopHold<M> {
-        self.queue().senders.tasks += 1;
-        StopHold(Arc::clone(self))
     }
 
     /// Notes that a sender of one kind has sent all that a stop has to wait for.
@@ -429,42 +447,27 @@ impl<M> WorkerRecord<M> {
     }
 
     fn has_ended_for_good(&self) -> bool {
-        match self.status().presence {
-            Availability::Gone => true,
-            Availability::Down => {
-                self.position.with_tree().is_none_or(|(_, tree)| tree.is_stopping())
-            }
-            Availability::Unborn | Availability::Up | Availability::Restarting => false,
-        }
+        self.position.has_ended_for_good(self.status().presence)
     }
 
     pub(super) fn store_failed_message(&self, incarnation: u64, variant: String) {
         self.state.lock().failed_message = Some((incarnation, variant));
     }
 
-    /// Counts a refused message as a dead letter.
-    pub(crate) fn discard_refused(&self, refused: SendError<M>) {
-        let reason = match refused {
-            SendError::Full { .. } => DeadLetterReason::Overflow,
-            SendError::Unavailable { .. } => DeadLetterReason::Ended,
-        };
-        self.discard_one(refused.into_message(), reason);
-    }
-
     /// Drops one of possibly very many messages. Only the first one of an incarnation is logged.
-    pub(crate) fn discard_one(&self, message: M, reason: DeadLetterReason) {
+    pub(super) fn discard_one<T>(&self, message: T, reason: DeadLetterReason) {
         let mut state = self.state.lock();
         state.stats.dead_letters += 1;
         let is_first = !std::mem::replace(&mut state.has_logged_drop, true);
         drop(state);
 
         drop_message(message);
-        if let Some((path, tree)) = self.position.with_tree() {
-            if is_first {
-                tree.log_first_dead_letter(&path, reason);
-            }
-            tree.publish(path, 0, TreeEventKind::DeadLetters { count: 1, reason });
-        }
+        self.position.report_dead_letter(reason, is_first);
+    }
+
+    /// Drops messages that a stop gives up.
+    pub(super) fn discard_all(&self, dead: VecDeque<MailboxEntry<M>>) {
+        self.discard_rest(self.state.lock(), dead, 0);
     }
 
     /// Drops the messages that are left at an end, and reports them with the `lost` ones that ractor drops.
@@ -476,20 +479,19 @@ impl<M> WorkerRecord<M> {
     ) {
         let count = dead.len() as u64 + lost;
         state.stats.dead_letters += count;
-        let has_references = !state.references.is_empty();
+        let has_references = !state.references.is_empty() && state.open_incarnation.is_none();
+        let name = (state.status.presence == Availability::Gone).then(|| state.name.clone());
         drop(state);
 
         dead.into_iter().for_each(drop_message);
-        if count > 0
-            && let Some((path, tree)) = self.position.with_tree()
-        {
-            tree.log_dead_letters(&path, count);
-            let reason = DeadLetterReason::Ended;
-            tree.publish(path, 0, TreeEventKind::DeadLetters { count, reason });
-        }
+        self.position.report_dead_letters(count);
 
+        name.iter().for_each(release_name);
         if has_references && self.has_ended_for_good() {
-            self.state.lock().end_references();
+            let references = self.state.lock().end_references();
+            if let Some((_, tree)) = self.position.with_tree() {
+                tree.note_ending_references(references);
+            }
         }
         self.change.notify_waiters();
     }
@@ -516,12 +518,14 @@ impl<M: ractor::Message> WorkerRecord<M> {
             Some(actor) if is_plain_send || state.accepts(route) => actor,
             _ => return self.stash(state, message, route),
         };
-        if is_full && overflow != Overflow::DropOldest {
+        let can_refuse = !matches!(route, SendRoute::StableReference);
+        if is_full && can_refuse && overflow != Overflow::DropOldest {
             return Err(state.refuse_as_full(message, capacity));
         }
 
         if uses_queue {
-            let displaced = if is_full { state.queue.remove_oldest() } else { None };
+            let displaces = is_full && overflow == Overflow::DropOldest;
+            let displaced = if displaces { state.queue.remove_oldest() } else { None };
             let queued = state.accept(message, route);
             state.queue.push(queued);
             drop(locked);
@@ -533,7 +537,7 @@ impl<M: ractor::Message> WorkerRecord<M> {
 
         let variant = discriminant(&message);
         if let Err(MessagingErr::SendErr(message)) = actor.send_message(message) {
-            return Err(state.refuse_as_unavailable(message));
+            return self.stash(state, message, route);
         }
         state.sent.push(variant);
         state.sent_count += 1;
@@ -554,74 +558,16 @@ impl<M: ractor::Message> WorkerRecord<M> {
     ) -> Result<(), SendError<M>> {
         // Only ractor knows of a drain, a stop or a kill by the `ActorRef`.
         state.status.close(state.status.incarnation);
-        let Some(capacity) = state.stash_capacity() else {
-            return Err(state.refuse_as_unavailable(message));
-        };
-        if self.waiting(state) >= capacity {
-            return Err(state.refuse_as_full(message, capacity));
+        match state.stash_capacity() {
+            _ if matches!(route, SendRoute::StableReference) && state.expects_start() => {}
+            Some(capacity) if self.waiting(state) < capacity => {}
+            Some(capacity) => return Err(state.refuse_as_full(message, capacity)),
+            None => return Err(state.refuse_as_unavailable(message)),
         }
 
         let queued = state.accept(message, route);
         state.stash.push_back(queued);
         Ok(())
-    }
-
-    /// Sends a message, and waits as the mailbox is configured. One time limit covers all restarts meanwhile.
-    pub(super) async fn send(&self, message: M, route: &mut SendRoute) -> Result<(), SendError<M>> {
-        let Err(mut error) = self.try_send(message, route) else { return Ok(()) };
-        let Mailbox { absence, overflow, .. } = self.mailbox_in_effect();
-        let bound = match absence {
-            WhileRestarting::Wait(bound) => bound,
-            WhileRestarting::FailFast | WhileRestarting::Stash(_) => Duration::ZERO,
-        };
-        let timeout = tokio::time::sleep(bound);
-        tokio::pin!(timeout);
-
-        loop {
-            match &error {
-                SendError::Full { .. } if overflow == Overflow::Wait => {
-                    self.wait_capacity(route).await;
-                }
-                // ractor keeps the messages to an actor that is still starting, and programs rely on that.
-                SendError::Unavailable { presence: Availability::Unborn, .. }
-                    if matches!(route, SendRoute::StableReference) =>
-                {
-                    self.wait_started(0).await;
-                }
-                SendError::Unavailable {
-                    presence: Availability::Restarting | Availability::Unborn,
-                    ..
-                } if !bound.is_zero() => {
-                    tokio::select! {
-                        biased;
-                        _ = self.wait_started(0) => {}
-                        () = &mut timeout => return Err(error),
-                    }
-                }
-                SendError::Full { .. } | SendError::Unavailable { .. } => return Err(error),
-            }
-
-            error = match self.try_send(error.into_message(), route) {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
-            };
-        }
-    }
-}
-
-/// Drops a message. A panic in its drop must not prevent the notification of the actor's end.
-fn drop_message<T>(message: T) {
-    if catch_unwind(AssertUnwindSafe(|| drop(message))).is_err() {
-        tracing::error!("a message panicked while it was dropped");
-    }
-}
-
-/// Task of an incarnation for which a graceful stop waits.
-pub(crate) struct StopHold<M>(Arc<WorkerRecord<M>>);
-
-impl<M> Drop for StopHold<M> {
-    fn drop(&mut self) {
-        self.0.end_sender(|senders| &mut senders.tasks);
     }
 }
 
@@ -650,12 +596,22 @@ impl<M: ractor::Message> ChildRecord for WorkerRecord<M> {
         self.state.lock().status.failures = Some(failures);
     }
 
-    fn stop_gracefully(&self, finish_within: Duration) -> bool {
+    fn stop_gracefully(&self, StopPlan { kind, finish_within }: StopPlan) -> bool {
+        if let Some(signal_stop) = &self.options.signal_stop
+            && let Some(actor) = self.cell()
+        {
+            // ractor keeps the first reason, so this comes before the task can end by itself.
+            actor.stop(Some("shutdown".to_owned()));
+            signal_stop();
+            return true;
+        }
         if !self.owns_all_messages() {
             return false;
         }
+
         let mut locked = self.state.lock();
         let state = &mut *locked;
+        state.status.begin_stop(kind);
         if state.cell.is_none() {
             return false;
         }
@@ -672,11 +628,14 @@ impl<M: ractor::Message> ChildRecord for WorkerRecord<M> {
             }
         }
 
-        state.status.close(state.status.incarnation);
         state.queue.request_stop(finish_within, has_time && self.options.stop_message.is_some());
         drop(locked);
         self.change.notify_waiters();
         true
+    }
+
+    fn note_name(&self, slot: Weak<NameSlot>) {
+        self.state.lock().name = slot;
     }
 
     fn abort_handler(&self) -> bool {
@@ -690,15 +649,7 @@ impl<M: ractor::Message> ChildRecord for WorkerRecord<M> {
         }
         state.cell = None;
         state.status.close(incarnation);
-
-        // Only messages of handles are stashed. The others, such as timers, are meant for this incarnation.
-        let mut queue = std::mem::replace(&mut state.queue, WorkerQueue::new());
-        let (mut kept, mut dead): (VecDeque<_>, VecDeque<_>) = std::iter::from_fn(|| queue.pop())
-            .partition(|queued| queued.origin == MailboxSender::Handle);
-        kept.append(&mut state.stash);
-        let kept_len = state.stash_capacity().unwrap_or(0).min(kept.len());
-        dead.extend(kept.drain(kept_len..));
-        state.stash = kept;
+        let dead = state.stash_rest();
 
         // ractor drops the messages in its mailbox. They count as taken, so that the next
         // incarnation has the whole capacity.
@@ -708,12 +659,7 @@ impl<M: ractor::Message> ChildRecord for WorkerRecord<M> {
     }
 
     fn store_exit(&self, incarnation: u64, reason: &ExitReason) {
-        let mut state = self.state.lock();
-        // The next incarnation may have ended meanwhile.
-        if state.last_exit.as_ref().is_none_or(|(last, _)| *last < incarnation) {
-            state.last_exit = Some((incarnation, reason.clone()));
-        }
-        drop(state);
+        self.state.lock().last_exit.store(incarnation, reason);
         self.change.notify_waiters();
     }
 
@@ -741,9 +687,7 @@ impl<M: ractor::Message> ChildRecord for WorkerRecord<M> {
             return None;
         }
         let activity = self.activity();
-        let busy_actor = if activity.is_busy() { self.cell() } else { None };
-        let busy_for = busy_actor
-            .map(|actor| activity.waited().unwrap_or_else(|| blocked_for(actor.get_id().pid())));
+        let busy_for = self.cell().and_then(|actor| activity.busy_for(actor.get_id().pid()));
 
         let state = self.state.lock();
         let capacity = state.mailbox.capacity;
@@ -772,7 +716,7 @@ impl<M: ractor::Message> ChildRecord for WorkerRecord<M> {
     }
 
     fn is_worker_of(&self, tree: u64) -> bool {
-        self.position.with_tree().is_some_and(|(_, own)| own.id == tree)
+        self.position.is_in_tree(tree)
     }
 
     fn last_queued(&self) -> Option<u64> {

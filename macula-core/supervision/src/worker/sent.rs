@@ -26,12 +26,20 @@ pub(super) enum MailboxSender {
     /// A handle or an `ActorRef`: the message is not listed, but handles send its variant too.
     Ambiguous,
     ActorRef,
+    /// A stable reference, for a message that does not pass through ractor's mailbox.
+    Reference,
+    /// A forwarded sequence, or a piped future during a stop.
     Sequence,
 }
 
 impl MailboxSender {
     pub(super) const fn uses_capacity(self) -> bool {
-        matches!(self, Self::Handle | Self::Ambiguous)
+        matches!(self, Self::Handle | Self::Reference | Self::Ambiguous)
+    }
+
+    /// Returns true for a message that is meant for the worker, and not for one incarnation.
+    pub(super) const fn is_handle(self) -> bool {
+        matches!(self, Self::Handle | Self::Reference)
     }
 }
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use ractor::{ActorProcessingErr, ActorRef, ActorRuntime, SpawnErr, SupervisionEvent};
 
-use crate::mailbox::SendError;
+use crate::event::DeadLetterReason;
 use crate::ractor_features::PlainActor;
 use crate::wake_up::EmptyCheck;
 
@@ -51,11 +51,9 @@ impl<M: ractor::Message> PlainActor for StableReference<M> {
         }
 
         let Some(record) = self.0.upgrade() else { return Ok(()) };
-        let sent: Result<(), SendError<M>> =
-            record.send(message, &mut SendRoute::StableReference).await;
-        if let Err(refused) = sent {
-            // An `ActorRef` has accepted the message, so its sender cannot be told.
-            record.discard_refused(refused);
+        if let Err(refused) = record.try_send(message, &mut SendRoute::StableReference) {
+            // No incarnation follows. An `ActorRef` has accepted the message, so its sender cannot be told.
+            record.discard_one(refused, DeadLetterReason::Ended);
         }
         Ok(())
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use ractor::{ActorProcessingErr, ActorRef};
+use tokio::sync::watch;
 
 use crate::blocking::current_actor;
 use crate::child::{Launcher, StartContext};
@@ -15,6 +16,7 @@ use crate::path::{ChildId, InvalidId};
 use crate::policy::{Restart, Shutdown};
 use crate::proto::ChildWork;
 use crate::ractor_features::{LocalMessage, PlainActor};
+use crate::stop_signal::StopSignal;
 
 use super::background::BackgroundTask;
 use super::record::WorkerRecord;
@@ -48,7 +50,7 @@ impl Worker<TaskWorker> {
     ///
     /// After an error or a panic, the function is called again, as the supervisor restarts any
     /// failed worker. `Ok(())` ends the worker, unless it is [permanent](Restart::Permanent). A stop
-    /// drops the future at its next await. A [liveness](Self::liveness) bound limits the run time of
+    /// drops the future at its next await: see [`stoppable_task`](Self::stoppable_task) to finish work first. A [liveness](Self::liveness) bound limits the run time of
     /// the function. In a configuration, only the task's own path sets that bound, and no pattern does.
     ///
     /// ```
@@ -87,6 +89,65 @@ impl Worker<TaskWorker> {
         E: Into<ActorProcessingErr> + 'static,
     {
         Ok(Self::task_with_id(ChildId::new(id.into())?, run))
+    }
+
+    /// Creates a [`task`](Self::task) that learns of its stop, and so can finish what it has begun.
+    ///
+    /// A stop sets the signal, and then waits for the function. After the [`shutdown`](Self::shutdown) limit, which is 5 s by
+    /// default, the future is dropped.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use macula_supervision::{StopSignal, Supervisor, TreeOptions, Worker};
+    ///
+    /// # async fn export_batch() -> std::io::Result<()> { Ok(()) }
+    /// async fn export(stop: StopSignal) -> std::io::Result<()> {
+    ///     loop {
+    ///         export_batch().await?; // never cut short by a stop
+    ///         tokio::select! {
+    ///             () = stop.requested() => return Ok(()),
+    ///             () = tokio::time::sleep(Duration::from_secs(60)) => {}
+    ///         }
+    ///     }
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let root = Supervisor::new("root")?.child(Worker::stoppable_task("export", export)?);
+    /// root.start(TreeOptions::default()).await?.stop().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidId`] if the id is invalid.
+    pub fn stoppable_task<F, E>(
+        id: impl Into<String>,
+        run: impl Fn(StopSignal) -> F + Send + Sync + 'static,
+    ) -> Result<Self, InvalidId>
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<ActorProcessingErr> + 'static,
+    {
+        // Each start replaces the sender, so a stop reaches the signal of the running incarnation.
+        let current = Arc::new(Mutex::new(watch::Sender::new(false)));
+        let sender = Arc::clone(&current);
+        let run = Arc::new(run);
+        let make = move |_context: &StartContext| {
+            *sender.lock() = watch::Sender::new(false);
+            let stop = StopSignal::of(&sender.lock());
+            let run = Arc::clone(&run);
+            let task = Box::pin(async move { run(stop).await.map_err(Into::into) });
+            Ok(Start::Run(TaskWorker::in_handler(task), ()))
+        };
+
+        let mut worker = Self::build(Some(ChildId::new(id.into())?), make, task_launcher);
+        worker.parts.messages.signal_stop = Some(Box::new(move || {
+            current.lock().send_replace(true);
+        }));
+        Ok(worker.restart(Restart::Transient))
     }
 
     /// Creates a [`task`](Self::task) with a valid id.

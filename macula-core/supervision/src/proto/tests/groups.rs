@@ -133,16 +133,25 @@ fn failed_start_in_group_follows_current_strategy() {
 #[test]
 fn requested_restart_takes_siblings_along() {
     let mut tree = Stepper::running(flags(RestForOne), &[WORKER; 3]);
-    assert_eq!(tree.request(Request::RestartRunning("b".into())), "stop b");
-    assert_eq!(["b", "c"].map(|id| tree.stopped(id)), ["done, stop c", "start b"]);
+    assert_eq!(tree.request(Request::RestartRunning("b".into())), "stop c");
+    assert_eq!(["c", "b"].map(|id| tree.stopped(id)), ["stop b", "done, start b"]);
     assert_eq!(tree.started("b"), "start c");
+}
+
+#[test]
+fn requested_restart_is_answered_if_its_child_crashes_while_siblings_stop() {
+    let mut tree = Stepper::running(flags(RestForOne), &[WORKER; 2]);
+    assert_eq!(tree.request(Request::RestartRunning("a".into())), "stop b");
+    assert_eq!(tree.crashed("a"), "");
+    assert_eq!(tree.stopped("b"), "done, start a");
 }
 
 #[test]
 fn failed_start_outside_of_active_group_waits_for_its_end() {
     for (strategy, orders) in [(RestForOne, "stop b"), (OneForOne, "start a")] {
-        let mut tree = Stepper::running(flags(RestForOne), &[WORKER; 2]);
+        let mut tree = Stepper::running(flags(OneForOne), &[WORKER; 2]);
         tree.request(Request::RestartRunning("a".into()));
+        tree.reconfigure(RestForOne, Vec::new());
         assert_eq!(tree.crashed("b"), "start b");
         assert_eq!(tree.stopped("a"), "done, start a");
         tree.reconfigure(strategy, Vec::new());

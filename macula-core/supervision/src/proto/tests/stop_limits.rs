@@ -6,6 +6,7 @@ use super::stepper::{SECOND, Stepper, TRANSIENT, WORKER, flags, spec};
 use crate::exit::ExitReason;
 use crate::policy::Strategy::{OneForAll, OneForOne};
 use crate::policy::{ChildPolicy, Shutdown, SupervisorFlags};
+use crate::proto::StopKind::{Abrupt, Final, Graceful};
 use crate::proto::stops::ORDERED_MAX;
 use crate::proto::{Input, KILL_GRACE, ReportContext, Request};
 
@@ -62,26 +63,31 @@ fn own_stop_is_probed_until_its_deadline() {
 }
 
 #[test]
-fn only_final_stop_has_time_for_accepted_work() {
-    let time = |policy, intensity, cause: fn(&mut Stepper) -> String| {
+fn only_stop_after_failure_has_no_time_for_accepted_work() {
+    let plan = |policy, intensity, cause: fn(&mut Stepper) -> String| {
         let flags = SupervisorFlags { intensity, ..flags(OneForAll) };
         let mut tree = Stepper::running(flags, &[WORKER, policy]);
         let key = tree.child("b").unwrap().key;
         assert_eq!(cause(&mut tree), "stop b");
-        tree.machine.finish_within(key)
+        let plan = tree.machine.stop_plan(key).unwrap();
+        (plan.kind, plan.finish_within)
     };
     let unlimited = ChildPolicy { shutdown: Shutdown::Infinity, ..WORKER };
     let half = Duration::from_millis(2_500);
-    assert_eq!(time(WORKER, 1, Stepper::shut_down), half);
-    assert_eq!(time(unlimited, 1, Stepper::shut_down), SECOND * 60);
-    assert_eq!(time(WORKER, 1, |tree| tree.request(Request::Terminate("b".into()))), half);
+    assert_eq!(plan(WORKER, 1, Stepper::shut_down), (Final, half));
+    assert_eq!(plan(unlimited, 1, Stepper::shut_down), (Final, SECOND * 60));
+    assert_eq!(plan(WORKER, 1, |tree| tree.request(Request::Terminate("b".into()))), (Final, half));
 
-    assert!(time(WORKER, 1, |tree| tree.request(Request::RestartRunning("b".into()))).is_zero());
-    assert!(time(WORKER, 1, |tree| tree.crashed("a")).is_zero(), "a restart waits");
-    assert!(time(WORKER, 0, |tree| tree.crashed("a")).is_zero(), "a meltdown waits");
-    let nested = time(WORKER, 1, |tree| {
-        tree.machine.skip_accepted_work();
+    let own_restart = |tree: &mut Stepper| tree.request(Request::RestartRunning("b".into()));
+    assert_eq!(plan(WORKER, 1, own_restart), (Graceful, half));
+    let sibling_restart = |tree: &mut Stepper| tree.request(Request::RestartRunning("a".into()));
+    assert_eq!(plan(WORKER, 1, sibling_restart), (Graceful, half));
+
+    assert_eq!(plan(WORKER, 1, |tree| tree.crashed("a")), (Abrupt, Duration::ZERO));
+    assert_eq!(plan(WORKER, 0, |tree| tree.crashed("a")), (Abrupt, Duration::ZERO), "a meltdown");
+    let nested = plan(WORKER, 1, |tree| {
+        tree.machine.note_requested_stop(Abrupt);
         tree.shut_down()
     });
-    assert!(nested.is_zero(), "the restart of a supervisor waits");
+    assert_eq!(nested, (Abrupt, Duration::ZERO), "the restart of a supervisor after a failure");
 }

@@ -1,14 +1,53 @@
-//! Options of `#[entity(…)]` and of `#[request(…)]`.
+//! Options of `#[actor(…)]`, of `#[entity(…)]` and of `#[request(…)]`.
 //!
 //! A node checks names too. The checks here report the same mistakes at their line.
 
 use proc_macro2::{Span, TokenStream};
 use syn::meta::ParseNestedMeta;
 use syn::parse::{Parse, ParseStream, Parser as _};
-use syn::{Attribute, Error, Ident, LitInt, LitStr, Path, Result, Type, parse_quote};
+use syn::{Attribute, Error, Expr, Ident, LitInt, LitStr, Path, Result, Type, parse_quote};
 
 const KIND_LEN_MAX: usize = 64;
 const NAME_LEN_MAX: usize = 256;
+
+/// Attribute on an `impl` block.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BlockKind {
+    Actor,
+    Entity,
+}
+
+impl BlockKind {
+    pub(crate) const fn attribute(self) -> &'static str {
+        match self {
+            Self::Actor => "#[actor]",
+            Self::Entity => "#[entity]",
+        }
+    }
+
+    pub(crate) const fn context_name(self) -> &'static str {
+        match self {
+            Self::Actor => "ActorContext",
+            Self::Entity => "EntityContext",
+        }
+    }
+}
+
+/// Reads the options of `#[actor(…)]`, and returns the path of the library if they name one.
+pub(crate) fn actor_library(tokens: TokenStream) -> Result<Option<Path>> {
+    let mut library = None;
+    let parser = syn::meta::parser(|option| {
+        match key_of(&option).as_str() {
+        "crate" => set(&mut library, &option),
+        "message" | "state" | "arguments" | "crate_path" => Err(option.error(
+            "this is an option of `#[ractor::actor]`: here the struct is the state, so write only `#[actor]`",
+        )),
+        _ => Err(option.error("unknown option: `#[actor]` has only `crate`. An actor gets its name from `worker(id)`")),
+    }
+    });
+    parser.parse2(tokens)?;
+    Ok(library)
+}
 
 /// Options of `#[entity(…)]`.
 pub(crate) struct BlockOptions {
@@ -115,21 +154,28 @@ impl Parse for EarlierTypes {
 pub(crate) struct MethodOptions {
     pub(crate) name: Option<LitStr>,
     pub(crate) type_name: Option<Ident>,
+    pub(crate) condition: Option<Expr>,
     pub(crate) is_private: bool,
     pub(crate) is_report: bool,
     pub(crate) is_tuple: bool,
 }
 
 impl MethodOptions {
-    pub(crate) fn parse(attributes: &[Attribute]) -> Result<Self> {
+    pub(crate) fn parse(attributes: &[Attribute], kind: BlockKind) -> Result<Self> {
+        let is_actor = kind == BlockKind::Actor;
         let mut options = Self::default();
         for attribute in attributes {
             attribute.parse_nested_meta(|option| match key_of(&option).as_str() {
                 "name" => set(&mut options.name, &option),
                 "type" => set(&mut options.type_name, &option),
                 "private" => enable(&mut options.is_private, &option),
-                "report" => enable(&mut options.is_report, &option),
+                "report" if !is_actor => enable(&mut options.is_report, &option),
                 "tuple" => enable(&mut options.is_tuple, &option),
+                "when" if is_actor => set(&mut options.condition, &option),
+                "when" => Err(option.error("an entity puts no request off: return an error, or keep the request in the state")),
+                _ if is_actor => Err(option.error(
+                    "unknown option: `#[request]` has `name`, `private`, `tuple`, `type` and `when`",
+                )),
                 _ => Err(option.error(
                     "unknown option: `#[request]` has `name`, `private`, `report`, `tuple` and `type`",
                 )),

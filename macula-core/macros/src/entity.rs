@@ -1,12 +1,13 @@
-//! Code that the attribute adds to an `impl` block.
+//! Code that `#[entity]` adds to an `impl` block.
 
 use proc_macro2::TokenStream;
-use quote::{ToTokens, format_ident, quote, quote_spanned};
+use quote::{format_ident, quote, quote_spanned};
+use syn::Path;
 use syn::ext::IdentExt as _;
-use syn::{Index, Path};
 
-use crate::method::{RequestField, RequestMethod, generated_at, name_of};
-use crate::options::{BlockOptions, VersionChain};
+use crate::method::{RequestMethod, name_of};
+use crate::options::{BlockKind, BlockOptions, VersionChain};
+use crate::request::{call_method, located_at, method_arguments, request_type};
 
 /// Writes the traits of a kind and of its requests, the list of the requests, and the calls.
 pub(crate) fn kind(
@@ -17,7 +18,8 @@ pub(crate) fn kind(
     let BlockOptions { kind, library, versions, has_pure_reads } = options;
     let module = quote!(#library::entity);
     let versions = versions.as_ref().map(|versions| state_versions(&module, versions));
-    let types = requests.iter().map(|request| request_type(&module, state, request));
+    let types =
+        requests.iter().map(|request| request_type(BlockKind::Entity, &module, state, request));
     let handlers = requests.iter().map(|request| handler(library, state, request));
     let reports = requests.iter().filter_map(|request| report(library, state, request));
     let entries = requests.iter().map(|RequestMethod { conditions, type_name, .. }| {
@@ -102,69 +104,6 @@ fn state_versions(module: &TokenStream, versions: &VersionChain) -> TokenStream 
     }
 }
 
-/// Returns tokens whose errors point at the method of a request.
-fn located_at(request: &RequestMethod, tokens: impl ToTokens) -> TokenStream {
-    let tokens = tokens.into_token_stream().into_iter().map(|mut token| {
-        token.set_span(generated_at(request.method.span()));
-        token
-    });
-    tokens.collect()
-}
-
-/// Writes the fields of a request's type or value in their brackets.
-fn with_brackets(
-    request: &RequestMethod,
-    field: impl Fn(&RequestField) -> TokenStream,
-) -> TokenStream {
-    let fields = request.fields.iter().map(field);
-    let brackets = match (request.fields.is_empty(), request.is_tuple) {
-        (true, _) => quote!(),
-        (false, true) => quote!((#(#fields),*)),
-        (false, false) => quote!({ #(#fields),* }),
-    };
-    located_at(request, brackets)
-}
-
-fn request_type(module: &TokenStream, state: &Path, request: &RequestMethod) -> TokenStream {
-    let RequestMethod { method, stored_name, type_name, type_attributes, conditions, .. } = request;
-    let visibility = located_at(request, &request.visibility);
-    let serde = located_at(request, quote!(#module::generated::serde));
-    let serde_path = serde.to_string();
-    let doc = format!("Request for `{}::{method}`, stored as `{stored_name}`.", name_of(state));
-
-    let fields = with_brackets(request, |RequestField { attributes, name, ty }| {
-        let doc = format!("The parameter `{name}`.");
-        let label = (!request.is_tuple).then(|| quote!(#name:));
-        quote_spanned!(name.span()=> #[doc = #doc] #(#attributes)* #visibility #label #ty)
-    });
-    let is_unit = request.fields.is_empty();
-    let semicolon = (is_unit || request.is_tuple).then(|| quote!(;));
-
-    let derived = (!is_unit).then(|| located_at(request, quote!(#serde::Deserialize)));
-    // A derived unit struct would refuse the parameters that a later version adds.
-    let written = is_unit.then(|| {
-        quote! {
-            #(#conditions)*
-            impl<'de> #serde::Deserialize<'de> for #type_name {
-                fn deserialize<D: #serde::Deserializer<'de>>(from: D) -> ::core::result::Result<Self, D::Error> {
-                    #module::generated::skip_fields(from).map(|()| Self)
-                }
-            }
-        }
-    });
-
-    quote_spanned! {type_name.span()=>
-        #(#conditions)*
-        #[doc = #doc]
-        #[derive(#serde::Serialize, #derived)]
-        #[serde(crate = #serde_path)]
-        #(#type_attributes)*
-        #visibility struct #type_name #fields #semicolon
-
-        #written
-    }
-}
-
 fn report(library: &Path, state: &Path, request: &RequestMethod) -> Option<TokenStream> {
     if !request.is_report {
         return None;
@@ -187,15 +126,7 @@ fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream
     let span = type_name.span();
     let is_read_only = request.is_read_only;
 
-    let arguments = request.fields.iter().enumerate().map(|(index, RequestField { name, .. })| {
-        let index = Index::from(index);
-        if request.is_tuple { quote!(self.#index) } else { quote!(self.#name) }
-    });
-    let mut arguments: Vec<_> = arguments.collect();
-    if let Some(index) = request.context_index {
-        arguments.insert(index, quote_spanned!(span=> _cx));
-    }
-
+    let arguments = method_arguments(request, &quote!(self));
     let result = if request.is_fallible {
         quote_spanned!(span=> #library::entity::generated::convert_error)
     } else {
@@ -228,19 +159,8 @@ fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream
 }
 
 fn call(module: &TokenStream, request: &RequestMethod) -> TokenStream {
-    let RequestMethod { method, visibility, type_name, conditions, deprecation, reply, .. } =
-        request;
-    let head = located_at(request, quote!(#visibility fn #method));
-    let parameters = request.fields.iter().map(|RequestField { name, ty, .. }| quote!(#name: #ty));
-    let fields = with_brackets(request, |field| field.name.to_token_stream());
-    let doc = format!("Calls the entity with the request `{type_name}`.");
-    quote_spanned! {type_name.span()=>
-        #(#conditions)*
-        #[doc = #doc]
-        #deprecation
-        #[allow(clippy::too_many_arguments, reason = "the lint applies to the entity's method")]
-        #head(&self, #(#parameters),*) -> #module::EntityCall<#reply> {
-            self.__entity().call(&#type_name #fields)
-        }
-    }
+    let RequestMethod { reply, type_name, .. } = request;
+    let span = type_name.span();
+    let output = quote_spanned!(span=> #module::EntityCall<#reply>);
+    call_method(request, &output, |value| quote_spanned!(span=> self.__entity().call(&#value)))
 }

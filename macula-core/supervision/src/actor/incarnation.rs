@@ -1,0 +1,336 @@
+//! One incarnation of an actor: takes messages from the mailbox, and runs their methods.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use ractor::ActorProcessingErr;
+use tokio::task::coop::consume_budget;
+use tokio::time::Sleep;
+use tracing::Span;
+
+use crate::blocking::as_actor;
+use crate::clock::{Clock as _, TokioClock, deadline_after};
+use crate::exit::ExitReason;
+use crate::mailbox::drop_message;
+use crate::worker::ActorCallError;
+
+use super::context::ActorContext;
+use super::mailbox::{ActorMailbox, Envelopes, MailboxStep};
+use super::message::{ActorEnvelope, ActorMessage as _, MessageOrigin};
+use super::request::ActorInterface;
+use super::responder::CallTime;
+
+/// Time that a reply may need to reach its caller.
+const REPLY_MARGIN: Duration = Duration::from_millis(20);
+
+/// Methods of an actor, as its incarnation calls them.
+pub trait ActorBehavior: ActorInterface {
+    /// Runs the method of a message, and replies. An error is a failure of the actor.
+    fn __handle(
+        &mut self,
+        message: Self::Message,
+        cx: &ActorContext<Self>,
+    ) -> impl Future<Output = Result<(), ActorProcessingErr>> + Send;
+
+    /// Returns false if the message has to wait for its condition.
+    fn __is_ready(&self, message: &Self::Message) -> bool;
+
+    /// Runs at the end of a graceful stop.
+    fn __stop(
+        &mut self,
+        cx: &ActorContext<Self>,
+    ) -> impl Future<Output = Result<(), ActorProcessingErr>> + Send;
+}
+
+/// Fields drop in order. The context has the guard, so the incarnation ends after the state of the actor.
+pub(super) struct RunningIncarnation<A: ActorBehavior> {
+    actor: A,
+    /// Messages that wait for their conditions, the oldest first.
+    postponed: Envelopes<A::Message>,
+    /// Method that is running, for a crash report.
+    method: Option<&'static str>,
+    times: MethodTimes,
+    /// Time at which an actor on demand has been idle for too long.
+    idle_at: Option<Instant>,
+    alarm: Option<Pin<Box<Sleep>>>,
+    pub(super) cx: ActorContext<A>,
+}
+
+impl<A: ActorBehavior> RunningIncarnation<A> {
+    pub(super) fn new(actor: A, cx: ActorContext<A>) -> Self {
+        let times = MethodTimes::default();
+        Self {
+            actor,
+            postponed: Envelopes::new(),
+            method: None,
+            times,
+            idle_at: None,
+            alarm: None,
+            cx,
+        }
+    }
+
+    /// Handles messages until the actor has stopped, and returns the reason. An error is a failure of the actor.
+    pub(super) async fn run(&mut self) -> Result<ExitReason, ActorProcessingErr> {
+        self.cx.begin_wanted_stop();
+        self.restart_idle_time();
+
+        let reason = loop {
+            consume_budget().await;
+            self.queue_due_timers();
+
+            let wake_at = match poll_fn(|task| Poll::Ready(self.cx.record.step(task.waker()))).await
+            {
+                MailboxStep::Handle(envelope) => {
+                    if let Some(envelope) = self.screen(envelope) {
+                        self.handle(envelope).await?;
+                    }
+                    self.resume_postponed();
+                    continue;
+                }
+                MailboxStep::Idle if self.stop_if_idle() => continue,
+                MailboxStep::Idle => self.next_alarm(),
+                MailboxStep::WaitUntil(deadline) => Some(deadline),
+                MailboxStep::Stop(reason) => break reason,
+                MailboxStep::Halt => None,
+            };
+            self.wait(wake_at).await;
+            self.resume_postponed();
+        };
+
+        self.log_unfinished_work();
+        // Boxed, because each actor keeps memory for the largest of its futures.
+        let code = Box::pin(self.actor.__stop(&self.cx));
+        run_code(&self.cx, &Span::none(), code).await?;
+        Ok(reason)
+    }
+
+    /// Returns the message if its method is to run now. Otherwise postpones or drops it.
+    fn screen(
+        &mut self,
+        mut envelope: ActorEnvelope<A::Message>,
+    ) -> Option<ActorEnvelope<A::Message>> {
+        if is_outdated_timer(&self.cx, &envelope) {
+            drop_message(envelope);
+            return None;
+        }
+
+        let method = envelope.message.method();
+        let responder = envelope.message.responder();
+        let is_behind = responder.time().is_some_and(|time| self.times.is_too_late(method, time));
+        if is_behind || responder.is_abandoned() {
+            self.cx.record.discard(envelope.message, ActorCallError::Behind);
+            return None;
+        }
+
+        // The condition is code of the program, and may panic.
+        self.method = Some(method);
+        if self.actor.__is_ready(&envelope.message) {
+            return Some(envelope);
+        }
+        self.method = None;
+        self.cx.record.lock().mailbox.note_postponed(&envelope);
+        self.postponed.push_back(envelope);
+        None
+    }
+
+    async fn handle(
+        &mut self,
+        envelope: ActorEnvelope<A::Message>,
+    ) -> Result<(), ActorProcessingErr> {
+        let ActorEnvelope { mut message, origin, span, .. } = envelope;
+        let method = message.method();
+        let responder = message.responder();
+        let began = responder.time().map(|_| TokioClock.now());
+        if began.is_some() {
+            self.cx.state.lock().remote_call = responder.remote_info();
+        }
+        if let MessageOrigin::Timer(number) = origin {
+            self.cx.state.lock().timers.begin_handler(number);
+        }
+
+        self.cx.record.activity.count_message();
+        run_code(&self.cx, &span, pin!(self.actor.__handle(message, &self.cx))).await?;
+        self.method = None;
+
+        if let Some(began) = began {
+            self.times.note(method, TokioClock.now().saturating_duration_since(began));
+            self.cx.state.lock().remote_call = None;
+        }
+        match origin {
+            MessageOrigin::Handle => self.restart_idle_time(),
+            MessageOrigin::Own => {}
+            MessageOrigin::Item(receipt) => {
+                // The stream may have been cancelled.
+                receipt.send(()).ok();
+                self.restart_idle_time();
+            }
+            MessageOrigin::Timer(number) => {
+                self.cx.state.lock().timers.end_handler(number, TokioClock.now())
+            }
+        }
+        self.cx.begin_wanted_stop();
+        Ok(())
+    }
+
+    /// Makes the oldest postponed message that need wait no longer the next one.
+    ///
+    /// That includes a message which [`screen`](Self::screen) will drop.
+    #[inline]
+    fn resume_postponed(&mut self) {
+        let Self { actor, postponed, method, cx, .. } = self;
+        let position = postponed.iter_mut().position(|envelope| {
+            *method = Some(envelope.message.method());
+            is_outdated_timer(cx, envelope)
+                || envelope.message.responder().is_abandoned()
+                || actor.__is_ready(&envelope.message)
+        });
+        *method = None;
+
+        if let Some(envelope) = position.and_then(|position| postponed.remove(position)) {
+            cx.record.lock().mailbox.resume(envelope);
+        }
+    }
+
+    #[inline]
+    fn queue_due_timers(&self) {
+        let mut state = self.cx.state.lock();
+        if state.timers.next_due().is_none() {
+            return;
+        }
+
+        let now = TokioClock.now();
+        while let Some((number, message)) = state.timers.pop_due(now) {
+            let record = self.cx.record.lock();
+            if record.mailbox.is_running() {
+                self.cx.record.push(
+                    record,
+                    ActorEnvelope::new(message, MessageOrigin::Timer(number), Span::none()),
+                );
+            }
+        }
+    }
+
+    fn restart_idle_time(&mut self) {
+        if let Some(timeout) =
+            self.cx.record.starter.as_ref().and_then(|starter| starter.idle_timeout())
+        {
+            self.idle_at = Some(deadline_after(TokioClock.now(), timeout));
+        }
+    }
+
+    /// Handles the end of the idle time, if it has come. Returns true in that case.
+    fn stop_if_idle(&mut self) -> bool {
+        let is_due = self.idle_at.is_some_and(|at| at <= TokioClock.now());
+        if is_due {
+            // An actor that waits for a future or a condition goes on for a further period.
+            self.cx.record.begin_own_stop(ExitReason::shutdown_with("idle"), ActorMailbox::is_idle);
+            self.restart_idle_time();
+        }
+        is_due
+    }
+
+    fn next_alarm(&self) -> Option<Instant> {
+        self.cx.state.lock().timers.next_due().into_iter().chain(self.idle_at).min()
+    }
+
+    /// Waits until the task is woken for any reason, or until a time.
+    fn wait(&mut self, until: Option<Instant>) -> impl Future<Output = ()> {
+        match (&mut self.alarm, until.map(tokio::time::Instant::from)) {
+            (Some(alarm), Some(until)) if alarm.deadline() == until => {}
+            (Some(alarm), Some(until)) => alarm.as_mut().reset(until),
+            (alarm, until) => *alarm = until.map(|until| Box::pin(tokio::time::sleep_until(until))),
+        }
+
+        let mut has_waited = false;
+        poll_fn(move |task| match &mut self.alarm {
+            _ if std::mem::replace(&mut has_waited, true) => Poll::Ready(()),
+            Some(alarm) => alarm.poll_unpin(task),
+            None => Poll::Pending,
+        })
+    }
+
+    fn log_unfinished_work(&self) {
+        let count = self.cx.record.lock().mailbox.tasks.pipes;
+        if count > 0 {
+            let path = self.cx.guard.end.path();
+            tracing::warn!(%path, count, "dropped unfinished piped futures at the stop of an actor: raise its `shutdown` limit, or use `pipe_until_stop` for a future that only waits");
+        }
+    }
+
+    /// Makes handles refuse messages for this incarnation, and gives the postponed ones back.
+    pub(super) fn halt(&mut self) {
+        self.cx.record.halt(std::mem::take(&mut self.postponed), self.method.take());
+    }
+}
+
+impl<A: ActorBehavior> Drop for RunningIncarnation<A> {
+    fn drop(&mut self) {
+        self.halt();
+    }
+}
+
+fn is_outdated_timer<A: ActorInterface>(
+    cx: &ActorContext<A>,
+    envelope: &ActorEnvelope<A::Message>,
+) -> bool {
+    matches!(envelope.origin, MessageOrigin::Timer(number) if !cx.state.lock().timers.is_current(number))
+}
+
+/// Runs code of the actor in a span, so that the checks for liveness and for blocked threads see it.
+pub(super) fn run_code<A: ActorInterface, F: Future + Unpin>(
+    cx: &ActorContext<A>,
+    span: &Span,
+    code: F,
+) -> impl Future<Output = F::Output> {
+    let activity = &cx.record.activity;
+    let mut code = as_actor(cx.guard.pid(), code);
+    let mut has_waited = false;
+
+    activity.tick();
+    poll_fn(move |task| {
+        let poll = span.in_scope(|| code.poll_unpin(task));
+        if poll.is_ready() {
+            activity.tick();
+            if has_waited {
+                activity.end_wait();
+            }
+        } else if !std::mem::replace(&mut has_waited, true) {
+            activity.begin_wait(task.waker());
+        }
+        poll
+    })
+}
+
+/// Times that the methods have taken for their last calls.
+#[derive(Default)]
+struct MethodTimes(Vec<(&'static str, Duration)>);
+
+impl MethodTimes {
+    fn note(&mut self, method: &'static str, time: Duration) {
+        match self.0.iter_mut().find(|(known, _)| *known == method) {
+            Some((_, last)) => *last = time,
+            None => self.0.push((method, time)),
+        }
+    }
+
+    /// Returns true if the reply to a call would probably come after its deadline.
+    ///
+    /// Skipping only the calls whose callers have gone is not enough. An overloaded actor would then always begin the call
+    /// that is about to time out, and so answer none. A call that has waited for less than half of its time always runs,
+    /// so one slow call cannot keep later ones out.
+    fn is_too_late(&self, method: &'static str, call: CallTime) -> bool {
+        let left = call.deadline.saturating_duration_since(TokioClock.now());
+        let expected = || {
+            self.0
+                .iter()
+                .find(|(known, _)| *known == method)
+                .map_or(Duration::ZERO, |(_, last)| *last)
+        };
+        left < call.timeout / 2
+            && left <= expected().saturating_mul(2) + REPLY_MARGIN.min(call.timeout / 10)
+    }
+}

@@ -1,0 +1,85 @@
+//! Sources of an actor: sequences whose items are its messages, and which a graceful stop closes first.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+
+use crate::path::Path;
+
+/// Maximum number of ready items that a stop reads. Each may begin work that the stop then has to finish.
+const READY_ITEMS_MAX: usize = 128;
+
+/// Time without an item after which a draining source counts as empty. A socket is briefly empty while data is on its way.
+const DRAIN_SILENCE: Duration = Duration::from_millis(100);
+
+/// Items that a source still delivers once its actor is asked to stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ItemsAtStop {
+    None,
+    /// Those that need no wait, up to [`READY_ITEMS_MAX`].
+    Ready,
+    /// All, until the source ends or is silent for [`DRAIN_SILENCE`].
+    All,
+}
+
+/// Incarnation to which a source sends its items.
+pub(crate) trait ItemReceiver<M> {
+    /// Sends an item, past the capacity. The channel gets a value when its handler has succeeded.
+    fn send_item(&self, message: M) -> oneshot::Receiver<()>;
+
+    /// Waits until the actor is asked to stop.
+    fn stopping(&self) -> impl Future<Output = ()> + Send;
+
+    /// Returns true while the stop leaves time for further items.
+    fn takes_items(&self) -> bool;
+
+    fn path(&self) -> Option<Path>;
+}
+
+/// Sends the items of a source one by one, until the source ends, a handler fails, or a stop closes the source.
+///
+/// A subscription acknowledges an item when the next one is read. So the next read follows only a successful handler.
+pub(crate) async fn forward_items<M>(
+    receiver: impl ItemReceiver<M>,
+    mut items: BoxStream<'static, M>,
+    at_stop: ItemsAtStop,
+) {
+    let mut stopping = pin!(receiver.stopping());
+    loop {
+        let next = tokio::select! {
+            biased;
+            () = &mut stopping => break,
+            next = items.next() => next,
+        };
+        let Some(item) = next else { return };
+        if receiver.send_item(item).await.is_err() {
+            return;
+        }
+    }
+
+    let mut count = 0;
+    while receiver.takes_items() && (at_stop == ItemsAtStop::All || count < READY_ITEMS_MAX) {
+        let next = match at_stop {
+            ItemsAtStop::None => None,
+            // Tokio's budget would make a source that has an item look empty.
+            ItemsAtStop::Ready => unconstrained(items.next()).now_or_never().flatten(),
+            ItemsAtStop::All => {
+                tokio::time::timeout(DRAIN_SILENCE, items.next()).await.ok().flatten()
+            }
+        };
+        let Some(item) = next else { return };
+        if receiver.send_item(item).await.is_err() {
+            return;
+        }
+        count += 1;
+    }
+
+    if count > 0 {
+        let path = receiver.path().unwrap_or_default();
+        tracing::warn!(%path, count, "closed a forwarded sequence that still had items at the stop of its actor; the rest was not read");
+    }
+}

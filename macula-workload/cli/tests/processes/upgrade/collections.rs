@@ -95,16 +95,18 @@ impl MixedHosts {
         assert!(init.output().unwrap().status.success());
     }
 
-    fn run_old(&self, name: &str) -> Running {
+    fn run_old(&self, name: &str, flags: &[&str]) -> Running {
         let mut command = Command::new(&self.old);
-        command.args(["run", "--host-bench-entities", "--config", &self.folders.at(name)]);
+        command
+            .args(["run", "--host-bench-entities", "--config", &self.folders.at(name)])
+            .args(flags);
         Running::run(command, String::new())
     }
 
-    /// Starts a further old host, which is no voter.
+    /// Starts a further old host of entities and queues, which is no voter.
     pub(super) fn add_old_host(&self, name: &str) -> Running {
         self.init(name, &["--join", &self.folders.at("a")]);
-        self.run_old(name)
+        self.run_old(name, &["--host-bench-jobs"])
     }
 
     pub(super) fn stop_all(mut self) {
@@ -124,7 +126,7 @@ impl MixedHosts {
 
     fn start_old(&mut self, index: usize) {
         self.stop(index);
-        self.hosts[index] = Some(DeployedHost::Old(self.run_old(VOTERS[index])));
+        self.hosts[index] = Some(DeployedHost::Old(self.run_old(VOTERS[index], &[])));
     }
 
     pub(super) fn start_new(&mut self, index: usize) {

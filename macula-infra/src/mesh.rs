@@ -2,6 +2,7 @@
 
 mod register;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -14,6 +15,7 @@ use macula_core::supervision::{Handle, ractor};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use macula_infra_calls::names::actor::{self as named_actor, RemoteActor};
 use macula_infra_calls::names::service::{self, ActorService, ServiceClient};
 use macula_infra_calls::names::{LocateError, NamedHandle, Resolver};
 use macula_infra_calls::remote::{CallContext, Remote, ReplyTo, ServedName, actor};
@@ -314,6 +316,12 @@ pub trait MeshInternals {
     /// Returns the client of the [service](Self::service) with a name.
     fn client(&self, name: &str) -> ServiceClient;
 
+    /// Returns the handle to the actor with a name.
+    fn actor<A>(&self, name: &str) -> RemoteActor<A>;
+
+    /// Returns the table of the served names, for the environment of the supervision tree.
+    fn services(&self) -> Arc<dyn Any + Send + Sync>;
+
     /// Accepts calls again after a [drain](Mesh::drain), and publishes the names again.
     fn cancel_drain(&self);
 
@@ -334,6 +342,14 @@ impl MeshInternals for Mesh {
 
     fn client(&self, name: &str) -> ServiceClient {
         service::client(&self.names, name)
+    }
+
+    fn actor<A>(&self, name: &str) -> RemoteActor<A> {
+        named_actor::handle(&self.names, name)
+    }
+
+    fn services(&self) -> Arc<dyn Any + Send + Sync> {
+        Arc::new(self.calling.served.clone())
     }
 
     fn cancel_drain(&self) {

@@ -17,7 +17,7 @@
 //! │  ├─ nat                         replaces relayed connections with direct ones
 //! │  └─ bootstrap                   finds the mesh
 //! ├─ peers          dynamic         an actor for each live connection
-//! └─ telemetry      one_for_one
+//! └─ telemetry      one_for_one     runs on while its siblings restart
 //! ```
 
 mod services;
@@ -34,7 +34,7 @@ use macula_core::random::SeededRng;
 use macula_core::settings::InvalidValue;
 use macula_core::supervision::{
     ChildSpec, ChildSpecInternals as _, Handle, HandlerTasks, Strategy, Supervisor,
-    SupervisorHandle, Worker,
+    SupervisorHandle, SupervisorInternals as _, Worker,
 };
 use macula_infra_calls::names::Resolver;
 use macula_infra_calls::remote::metrics::CallMetrics;
@@ -264,7 +264,8 @@ pub fn spec_with(
     let (pool, pool_handle) = with_restart_limits(Supervisor::new("pool")?).child(policy).split();
     let MeshServices { services, membership, dht, pubsub, relay } = services;
     let (services, services_handle) = services.split();
-    let telemetry = with_restart_limits(Supervisor::new("telemetry")?);
+    // The admin socket has only stable handles, and has to report the restarts of the network.
+    let telemetry = with_restart_limits(Supervisor::new("telemetry")?).independent();
     let (telemetry, telemetry_handle) =
         exporters.into_iter().fold(telemetry, Supervisor::child).split();
 

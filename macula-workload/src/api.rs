@@ -6,6 +6,7 @@
 )]
 
 pub mod access;
+pub mod actor;
 pub mod bootstrap;
 pub mod consensus;
 pub mod contact;

@@ -200,11 +200,7 @@ impl From<ElectedChildError> for Error {
 /// The message is dropped.
 impl<M> From<SendError<M>> for Error {
     fn from(error: SendError<M>) -> Self {
-        Self::Actor(match error {
-            SendError::Full { capacity, .. } => ActorCallError::Full { capacity },
-            SendError::Unavailable { presence, .. } => ActorCallError::Unavailable(presence),
-            error => return Self::other(error.to_string()),
-        })
+        Self::Actor(error.into())
     }
 }
 

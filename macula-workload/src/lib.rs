@@ -466,7 +466,8 @@
 //! |---|---|
 //! | [`prelude`] | common imports |
 //! | [`node`] | start and stop of a node |
-//! | [`supervision`] | tasks, worker pools, actors, and their restarts |
+//! | [`mod@actor`] | actors: state in memory, with methods that any node can call |
+//! | [`supervision`] | tasks, worker pools, supervisors, and restart policies |
 //! | [`mod@entity`] | actors with stored state, which continue on another node |
 //! | [`job`] | durable job queues and schedules |
 //! | [`rpc`] | procedures that any node can provide |
@@ -539,8 +540,8 @@ mod tests;
 mod user;
 
 pub use api::{
-    access, bootstrap, consensus, contact, crdt, dht, election, kv, membership, mesh, names, nat,
-    path, pool, pubsub, raft, registers, relay, remote, rpc, singleton, supervision, topic,
+    access, actor, bootstrap, consensus, contact, crdt, dht, election, kv, membership, mesh, names,
+    nat, path, pool, pubsub, raft, registers, relay, remote, rpc, singleton, supervision, topic,
     transport,
 };
 pub use config::Config;
@@ -548,7 +549,7 @@ pub use error::{Error, Result};
 pub use macula_core::error_code::ErrorCode;
 pub use macula_core::identity::NodeId;
 #[doc(inline)]
-pub use macula_macros::entity;
+pub use macula_macros::{entity, node_actor as actor};
 #[cfg(feature = "mimalloc")]
 pub use macula_workload_operations::heap::MiMalloc;
 pub use node::Node;

@@ -1,5 +1,6 @@
 //! A node: its supervision tree of three tiers, and the handles of its subsystems.
 
+mod actors;
 mod builder;
 mod compat;
 mod entities;
@@ -36,8 +37,8 @@ use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignalInternals as _;
 use macula_core::supervision::{
     ActorLoad, AdminError, BlockingDetector, ChildSpec, Event, ExitReason, Handle, RunningTree,
-    StartedChild, Supervisor, SupervisorHandle, SupervisorInternals as _, TreeEnvironment,
-    TreeNode, TreeOptions, Worker,
+    StartedChild, Supervisable, Supervisor, SupervisorHandle, SupervisorInternals as _,
+    TreeEnvironment, TreeNode, TreeOptions, Worker,
 };
 use macula_infra::access::Audit;
 use macula_infra::membership::update::MemberRole;
@@ -64,7 +65,6 @@ use macula_workload_operations::admin::gateways::NodeGateways;
 use macula_workload_operations::admin::{self, http};
 use macula_workload_operations::drain::NodeDrain;
 use macula_workload_operations::health::{Health, HealthCheck};
-use ractor::Actor;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, OnceCell, broadcast};
@@ -211,6 +211,7 @@ fn tree_environment(mesh: &Mesh, lease: Option<&RuntimeLease>) -> Result<TreeEnv
         drain: mesh.drain_signal().clone(),
         workload: Some(Path::parse(WORKLOAD)?),
         program: lease.map(|lease| lease.program().clone()),
+        services: Some(mesh.services()),
     })
 }
 
@@ -451,7 +452,7 @@ impl Node {
     /// [`AdminError`] if its id is taken, its policy is illegal, or its start fails; it is then not
     /// listed. A bootstrap node starts none.
     #[doc(alias("start_link", "actorOf"))]
-    pub async fn spawn<A: Actor>(&self, worker: Worker<A>) -> Result<Handle<A::Msg>, AdminError> {
+    pub async fn spawn<A: Supervisable>(&self, worker: Worker<A>) -> Result<A::Handle, AdminError> {
         let (spec, handle) = worker.split();
         self.start_spec(spec).await?;
         Ok(handle)

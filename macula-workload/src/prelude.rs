@@ -10,6 +10,8 @@ pub use macula_core::supervision::{
 };
 
 #[doc(no_inline)]
+pub use crate::actor::{ActorContext, ActorHandle, RemoteCaller, ServeActor};
+#[doc(no_inline)]
 pub use crate::names::ServiceRequest;
 #[doc(no_inline)]
 pub use crate::node::Node;

@@ -282,7 +282,7 @@ impl ActorBlock<'_> {
             }
 
             impl __generated::ActorBehavior for #state {
-                async fn __handle(&mut self, message: __Message, _cx: &#module::ActorContext<Self>) -> #module::Result<()> {
+                async fn __handle(&mut self, message: __Message, _cx: &#module::ActorContext<Self>) -> ::core::result::Result<(), __generated::ActorProcessingErr> {
                     match message.0 { #(#handlers)* }
                 }
 
@@ -290,7 +290,7 @@ impl ActorBlock<'_> {
                     match message.0 { #(#checks),* }
                 }
 
-                async fn __stop(&mut self, _cx: &#module::ActorContext<Self>) -> #module::Result<()> {
+                async fn __stop(&mut self, _cx: &#module::ActorContext<Self>) -> ::core::result::Result<(), __generated::ActorProcessingErr> {
                     #stop
                     ::core::result::Result::Ok(())
                 }

@@ -173,7 +173,8 @@ impl Path {
     }
 
     /// Returns the path of the supervisor, or `None` for the root.
-    pub(crate) fn parent(&self) -> Option<Self> {
+    #[must_use]
+    pub fn parent(&self) -> Option<Self> {
         let parent = self.0.rsplit_once('/').map_or("", |(parent, _id)| parent);
         (!self.0.is_empty()).then(|| Self(parent.into()))
     }

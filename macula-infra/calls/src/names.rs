@@ -6,6 +6,7 @@
 //! take repeats the lookup. Calls of actors and of procedures share `caller`, with the load balancer and the circuit
 //! breakers of `proto`.
 
+pub mod actor;
 mod caller;
 mod description;
 mod error;

@@ -49,6 +49,6 @@ pub use serve::{
     CallHandler, InboundRequest, ServeError, ServedName, ServiceRegistration, ServiceRegistry,
     actor, port,
 };
-pub(crate) use serve::{as_procedure, converting_actor, procedure};
+pub(crate) use serve::{absent, as_procedure, converting_actor, procedure, queue_full};
 pub use session::RemoteService;
 pub(crate) use wire::CallFailure;

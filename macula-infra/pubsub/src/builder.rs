@@ -315,8 +315,19 @@ impl SubscribeBuilder<'_> {
     }
 
     pub(crate) fn subscribe(self) -> Result<Subscription, SubscribeError> {
-        let acknowledges = self.acknowledges || self.options.group.is_some();
-        self.pubsub.add_subscription(&self.pattern?, &self.options, acknowledges)
+        self.into_repeatable()()
+    }
+
+    /// Returns a function that subscribes with these options each time it is called.
+    pub(crate) fn into_repeatable(
+        self,
+    ) -> impl Fn() -> Result<Subscription, SubscribeError> + Send + Sync + use<> {
+        let Self { pattern, options, .. } = self;
+        let acknowledges = self.acknowledges || options.group.is_some();
+        let pubsub = self.pubsub.clone();
+        move || {
+            pubsub.add_subscription(pattern.as_ref().map_err(Clone::clone)?, &options, acknowledges)
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::pin::pin;
 
 use futures_util::FutureExt as _;
 use macula_core::backoff::exponential_delay;
-use macula_core::supervision::{Availability, Handle, HandleInternals as _, SendError};
+use macula_core::supervision::{Handle, HandleInternals as _, SendError, WorkerHandle as _};
 use tokio_util::sync::CancellationToken;
 
 use super::builder::SubscribeBuilder;
@@ -25,9 +25,11 @@ impl SubscribeBuilder<'_> {
     /// handler fails or the mailbox drops the message, the queue group gets the message back; without a group, the actor
     /// gets it again. After five attempts the message is a [dead letter](super::PubSub::dead_letters).
     ///
-    /// The subscription lasts until [`unsubscribe`](HandlerSubscription::unsubscribe), until the actor is removed from its
-    /// supervisor, or until an event finds the actor stopped. `unsubscribe` does not wait for the actor, which may be its
-    /// caller, and so gives back the current message too.
+    /// The subscription lasts until [`unsubscribe`](HandlerSubscription::unsubscribe), or until the actor is removed from its
+    /// supervisor. `unsubscribe` does not wait for the actor, which may be its caller, and so gives back the current message too.
+    ///
+    /// While the actor stays down, such as after it was given up, each event is a dead letter. A member of a queue group leaves
+    /// that group instead, and joins it again when the actor is revived.
     ///
     /// # Errors
     ///
@@ -37,9 +39,11 @@ impl SubscribeBuilder<'_> {
         handle: &Handle<M>,
         message: impl Fn(Event) -> M + Send + Sync + 'static,
     ) -> Ready<Result<HandlerSubscription, SubscribeError>> {
-        ready(self.subscribe().map(|subscription| {
+        let subscribe = self.into_repeatable();
+        ready(subscribe().map(|subscription| {
             let end = CancellationToken::new();
-            let forwarding = forward(subscription, handle.clone(), message);
+            let forwarding =
+                forward_across_revivals(subscription, subscribe, handle.clone(), message);
             let task = end.clone().run_until_cancelled_owned(forwarding);
             HandlerSubscription { end, task: tokio::spawn(task.map(drop)) }
         }))
@@ -59,12 +63,41 @@ enum ActorAttempt {
     Stopped,
 }
 
-/// Sends the events of a subscription to an actor, until one of the two has ended.
-async fn forward<M: ractor::Message>(
+/// Sends events to an actor until it is removed. `subscribe` renews the membership of a queue group after a revival.
+async fn forward_across_revivals<M: ractor::Message>(
     mut subscription: Subscription,
+    subscribe: impl Fn() -> Result<Subscription, SubscribeError>,
     handle: Handle<M>,
     message: impl Fn(Event) -> M + Sync,
 ) {
+    while forward(subscription, &handle, &message).await == ForwardEnd::LeftGroup {
+        if handle.lifecycle().wait_revived(0).await.is_none() {
+            return;
+        }
+        subscription = match subscribe() {
+            Ok(subscription) => subscription,
+            Err(error) => {
+                let path = handle.path().unwrap_or_default();
+                return tracing::error!(%path, %error, "a revived actor cannot join its queue group again");
+            }
+        };
+    }
+}
+
+/// Reason why the events of one subscription are no longer sent to its actor.
+#[derive(PartialEq, Eq)]
+enum ForwardEnd {
+    /// The subscription has ended, or the actor was removed.
+    Final,
+    /// The actor stays down, so other members of its queue group are to get the messages.
+    LeftGroup,
+}
+
+async fn forward<M: ractor::Message>(
+    mut subscription: Subscription,
+    handle: &Handle<M>,
+    message: &(impl Fn(Event) -> M + Sync),
+) -> ForwardEnd {
     // No actor reaches this incarnation, so the wait ends when its supervisor has removed the actor.
     let mut removed = pin!(handle.wait_exit(u64::MAX));
     loop {
@@ -73,27 +106,26 @@ async fn forward<M: ractor::Message>(
             _ = &mut removed => None,
             event = subscription.next_unacknowledged() => event,
         };
-        let Some(event) = event else { return };
+        let Some(event) = event else { return ForwardEnd::Final };
 
         // The publisher repeats the attempts of a queue group.
         let is_awaited = subscription.is_awaited();
         let outcome = if is_awaited && !subscription.state.is_member {
-            attempt_with_retries(&handle, &message, event).await
+            attempt_with_retries(handle, message, event).await
         } else {
-            attempt(&handle, &message, event, is_awaited).await
+            attempt(handle, message, event, is_awaited).await
         };
 
         match outcome {
             ActorAttempt::Done => subscription.acknowledge(),
             ActorAttempt::Failed | ActorAttempt::Unconvertible => subscription.reject(),
             // The drop of the subscription gives its messages back.
-            ActorAttempt::Stopped => break,
+            ActorAttempt::Stopped if subscription.state.is_member => return ForwardEnd::LeftGroup,
+            ActorAttempt::Stopped => {
+                handle.count_dead_letter();
+                subscription.reject();
+            }
         }
-    }
-
-    if handle.presence() == Availability::Down {
-        let pattern = subscription.pattern();
-        tracing::warn!(%pattern, "subscription ended because its actor is stopped: subscribe again when you restart the actor");
     }
 }
 

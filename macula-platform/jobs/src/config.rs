@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::network::BoxedFuture;
 use macula_core::stopping::noticing_drain;
-use macula_core::supervision::{Backoff, Handle, catch_panic, ractor};
+use macula_core::supervision::{Backoff, WorkerHandle, catch_panic};
 use macula_core::{threads, wire};
 use macula_platform_entity::{EntityAddress, Error};
 
@@ -151,8 +151,8 @@ impl<J: Job> Queue<J> {
     ///
     /// Meanwhile jobs go to other nodes or wait, and use no attempts. Running jobs and schedules go on. After several calls, all
     /// these actors have to run.
-    pub fn while_ready<M: ractor::Message>(mut self, actor: &Handle<M>) -> Self {
-        self.0.dependencies.push(dependency::on(actor.clone()));
+    pub fn while_ready(mut self, actor: &impl WorkerHandle) -> Self {
+        self.0.dependencies.push(dependency::on(actor.lifecycle()));
         self
     }
 

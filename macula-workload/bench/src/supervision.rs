@@ -1,10 +1,13 @@
 //! The supervision suite: how fast a crash is healed, what a handle costs, and what many children
-//! cost, each beside plain ractor in the same run.
+//! cost, each beside plain ractor in the same run. Rows that begin with `actor_` are those of an `#[actor]`, and
+//! the others those of a hand-written actor.
 
 mod actors;
 mod children;
 mod messages;
 mod restarts;
+
+use std::time::Duration;
 
 use super::Amounts;
 use super::report::Suite;
@@ -34,4 +37,9 @@ pub(super) fn run(amounts: Amounts) -> anyhow::Result<Suite> {
         anyhow::Ok(results)
     })?;
     Ok(Suite::new("supervision", results))
+}
+
+#[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
+fn per_second(count: usize, elapsed: Duration) -> f64 {
+    count as f64 / elapsed.as_secs_f64()
 }

@@ -152,9 +152,15 @@ enum Command {
     Events(events::EventsArgs),
     /// Restart an actor of a running node.
     ///
-    /// The actor finishes its current message first.
+    /// The actor finishes its queued messages first.
     #[command(after_help = "Example:\n  macula restart platform/consensus")]
-    Restart(operate::RestartArgs),
+    Restart(operate::ActorArgs),
+    /// Kill an actor of a running node as a crash would, and show what its supervisor does.
+    ///
+    /// The actor loses its state and its queued messages. The command waits up to 10 s for the restart, and exits with 1 if
+    /// the actor could not be ended.
+    #[command(after_help = "Example:\n  macula kill platform/consensus/election")]
+    Kill(operate::ActorArgs),
     /// Check a node for problems, and print how to fix them.
     ///
     /// The command checks the configuration, the certificates, the disk, the system limits, the
@@ -341,6 +347,7 @@ fn run_command(command: Command) -> ExitCode {
         Command::Top(args) => top::run(&args),
         Command::Events(args) => events::run(&args),
         Command::Restart(args) => operate::restart(&args),
+        Command::Kill(args) => operate::kill(&args),
         Command::Doctor(args) => doctor::run(&args),
         Command::Bundle(args) => bundle::run(&args),
         Command::Drain(args) => operate::drain(&args),

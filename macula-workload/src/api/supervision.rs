@@ -1,46 +1,40 @@
 //! Supervision trees with the semantics of OTP.
 //!
 //! A supervisor restarts its children by strategy, restart policy and intensity, and waits longer after each failure
-//! ([`Backoff`]). Children are [tasks](Worker::task), [pools](WorkerPool), supervisors, and actors of the [ractor] library.
-//! A [`Handle`] stays valid over restarts.
+//! ([`Backoff`]). Children are [actors](mod@crate::actor), [tasks](Worker::task), [pools](WorkerPool), supervisors, and
+//! hand-written actors of the [ractor] library. Their handles stay valid over restarts.
 //!
 //! [ractor]: https://docs.rs/ractor
 //!
 //! ```
+//! use std::time::Duration;
+//!
+//! use macula_workload::actor;
 //! use macula_workload::prelude::*;
-//! use ractor::{ActorProcessingErr, ActorRef};
 //!
-//! struct Greeter;
+//! #[derive(Default)]
+//! struct Greeter {
+//!     greeted: u32,
+//! }
 //!
-//! #[ractor::actor(message = enum Msg, state = u32, crate_path = ractor)]
+//! #[actor]
 //! impl Greeter {
-//!     async fn pre_start(&self, _: ActorRef<Msg>, _: ()) -> Result<u32, ActorProcessingErr> {
-//!         Ok(0)
-//!     }
-//!
-//!     #[ractor::rpc(Greet(name, reply))]
-//!     fn greet(&self, name: &'static str, greeted: &mut u32) -> String {
-//!         *greeted += 1;
-//!         format!("hello {name}, you are number {greeted}")
-//!     }
-//!
-//!     #[ractor::message(Fail)]
-//!     fn fail(&self) -> Result<(), ActorProcessingErr> {
-//!         Err("asked to fail".into())
+//!     async fn greet(&mut self, name: String) -> String {
+//!         self.greeted += 1;
+//!         format!("hello {name}, you are number {}", self.greeted)
 //!     }
 //! }
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> macula_workload::Result<()> {
 //! let node = Node::start().await?;
-//! let greeter = node.spawn(Worker::new("greeter", || (Greeter, ()))?).await?;
-//! let greet = |reply| Msg::Greet("ada", reply);
-//! assert_eq!(greeter.call(greet).await?, "hello ada, you are number 1");
+//! let backoff = Backoff::exponential(Duration::from_millis(10), Duration::from_secs(10));
+//! let greeter = node.spawn(Greeter::worker("greeter")?.backoff(backoff)).await?;
+//! assert_eq!(greeter.greet("ada".into()).await?, "hello ada, you are number 1");
 //!
-//! // The actor fails, and its supervisor starts it again, with a new state.
-//! greeter.cast(Msg::Fail)?;
-//! assert_eq!(greeter.wait_restarted(1).await, Some(2));
-//! assert_eq!(greeter.call(greet).await?, "hello ada, you are number 1");
+//! // The supervisor starts the actor again, with a new state.
+//! assert_eq!(greeter.kill_actor().await, Some(2));
+//! assert_eq!(greeter.greet("bob".into()).await?, "hello bob, you are number 1");
 //! # node.shutdown().await?;
 //! # Ok(())
 //! # }
@@ -61,9 +55,9 @@ pub use macula_core::supervision::{
     ChildCounts, ChildInfo, ChildKind, ChildSpec, ChildState, Event, ExitReason, Handle, Ignore,
     Init, IntoStream, Mailbox, MailboxStats, Overflow, PartitionError, PartitionSupervisor,
     Partitions, PoolError, PoolHandle, Restart, SendError, Shutdown, Start, StartContext,
-    StartError, StartedChild, Strategy, Supervisor, SupervisorHandle, Target, Task, TaskStream,
-    TaskSupervisor, Tasks, TreeEventKind, TreeNode, WhileRestarting, Worker, WorkerPool,
-    with_state,
+    StartError, StartedChild, StopSignal, Strategy, Supervisable, Supervisor, SupervisorHandle,
+    Target, Task, TaskStream, TaskSupervisor, Tasks, TreeEventKind, TreeNode, WhileRestarting,
+    Worker, WorkerHandle, WorkerPool, with_state,
 };
 #[doc(no_inline)]
 pub use macula_core::supervision::{

@@ -2,8 +2,7 @@
 
 use std::ops::Deref;
 
-pub use serde;
-use serde::{Deserialize, Deserializer};
+pub use macula_core::supervision::actor::generated::{serde, skip_fields};
 
 use super::call::EntityRef;
 
@@ -39,13 +38,4 @@ impl<T: Into<crate::Error>> MethodError for T {}
 /// Converts the result of a method into that of a request.
 pub fn convert_error<T>(result: Result<T, impl MethodError>) -> crate::Result<T> {
     result.map_err(Into::into)
-}
-
-/// Decodes a request without parameters: a unit, or a struct with any fields.
-pub fn skip_fields<'de, D: Deserializer<'de>>(from: D) -> Result<(), D::Error> {
-    #[derive(Deserialize)]
-    #[serde(expecting = "a request without parameters")]
-    struct NoFields {}
-
-    Option::<NoFields>::deserialize(from).map(drop)
 }

@@ -1,5 +1,6 @@
 //! Tests of a whole node.
 
+mod actors;
 mod builders;
 mod deprecated;
 mod services;

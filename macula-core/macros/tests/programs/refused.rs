@@ -2,6 +2,7 @@
 
 #![allow(unused)]
 
+use macula_workload::actor::ActorContext;
 use macula_workload::entity::EntityContext;
 use macula_workload::entity::generated::serde;
 use macula_workload::{Node, Result, entity};
@@ -98,6 +99,11 @@ impl Order {
     async fn conditional(&self, #[cfg(unix)] mode: u8) {} //~ on the method
     async fn owning(&self, cx: EntityContext<Self>) {} //~ the context is borrowed
     async fn both(&self, a: &EntityContext<Self>, b: &EntityContext<Self>) {} //~ only once
+    async fn foreign(&self, cx: &ActorContext<Self>) {} //~ write `&EntityContext<Self>`
+    #[request(when = true)] //~ puts no request off
+    async fn waiting(&self) {}
+    #[stop] //~ has no start and no stop
+    async fn close(&self) {}
     async fn state(&self) {} //~ has its own `state`
     async fn status(&self) -> OrderStatus { OrderStatus } //~ type = AnotherName
 }

@@ -115,15 +115,27 @@ impl<Q: Serialize, R: DeserializeOwned> NamedHandle<Q, R> {
     /// If the future is dropped, the handler is notified of the cancellation; the request may still
     /// be handled.
     pub async fn call(&self, request: &Q) -> Result<R, CallError> {
+        self.call_encoded(self.encode(request)?).await
+    }
+}
+
+impl<Q, R> NamedHandle<Q, R> {
+    pub(super) fn encode(&self, request: &impl Serialize) -> Result<Bytes, CallError> {
+        encode(request, self.names.calling().body_len_max())
+    }
+
+    pub(super) async fn call_encoded<T: DeserializeOwned>(
+        &self,
+        body: Bytes,
+    ) -> Result<T, CallError> {
         let target = CallTarget::new(Arc::clone(&self.name), self.timeout, Headers::default());
         // No actor is idempotent, so only attempts that were not handled are followed by others.
         let policy =
             CallPolicy { balance: self.balance.clone(), attempts_max: usize::MAX, hedges: false };
 
-        let len_max = self.names.calling().body_len_max();
-        let body = encode(request, len_max)?;
         let call = NamedCall { names: &self.names, target: &target, policy: &policy };
-        decode(&request_until_ready(call, &body, self.waits).await?, len_max)
+        let reply = request_until_ready(call, &body, self.waits).await?;
+        decode(&reply, self.names.calling().body_len_max())
     }
 }
 

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use macula_core::supervision::{ChildSpec, ExitReason, Worker};
+use macula_core::supervision::{ChildSpec, ChildSpecInternals as _, ExitReason, Worker};
 use ractor::Actor;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -66,34 +66,21 @@ impl<M: ractor::Message> ActorService<M> {
         self
     }
 
-    /// Returns a child that serves the name from its first start until a dynamic supervisor removes it.
+    /// Returns a child that serves the name from its first start until it is removed, alone or with its supervisor.
     ///
-    /// Below a static supervisor, the name lasts as long as that supervisor is in the tree.
     /// The name stays during restarts of the child. The start fails if the name is invalid, forbidden, or in use on this node.
     #[must_use]
     pub fn attach<A: Actor<Msg = M>>(&self, worker: Worker<A>) -> ChildSpec {
         let (child, handle) = worker.split();
         let requests = self.requests.clone();
-        let handler = converting_actor(&handle, move |request| {
-            let (name, IgnoredAny) = only_entry(&request)?;
-            let unknown = || {
-                let name: String = name.chars().take(SHOWN_MAX).collect();
-                CallError::Unsupported(format!("the service takes no request {name:?}"))
-            };
-            let to_message = requests.get(name.as_str()).ok_or_else(unknown)?;
-            to_message(request)
-        });
+        let handler =
+            converting_actor(&handle, move |request| request_named(&requests, &request)?(request));
 
-        // The spec owns the registration, so the name is served until the spec is dropped.
         let registry = self.registry.clone();
         let name = Arc::clone(&self.name);
-        let registration = OnceLock::new();
-        child.start_if(move || {
-            if registration.get().is_none() {
-                let served = registry.serve_actor(&name, Arc::clone(&handler));
-                drop(registration.set(served.map_err(|error| ExitReason::from_error(&error))?));
-            }
-            Ok(())
+        child.with_name(move |_environment, _path| {
+            let served = registry.serve_actor(&name, Arc::clone(&handler));
+            Ok(Box::new(served.map_err(|error| ExitReason::from_error(&error))?))
         })
     }
 }
@@ -104,8 +91,22 @@ pub fn describe<M>(registry: ServiceRegistry, name: &str) -> ActorService<M> {
     ActorService { registry, name: name.into(), requests: BTreeMap::new() }
 }
 
+/// Returns the entry of a table for the name of a request.
+pub(super) fn request_named<'a, T>(
+    table: &'a BTreeMap<&'static str, T>,
+    request: &InboundRequest,
+) -> Result<&'a T, CallError> {
+    let (name, IgnoredAny) = only_entry(request)?;
+    table.get(name.as_str()).ok_or_else(|| {
+        let name: String = name.chars().take(SHOWN_MAX).collect();
+        CallError::Unsupported(format!("the service takes no request {name:?}"))
+    })
+}
+
 /// Decodes the name and the body of a request.
-fn only_entry<Q: DeserializeOwned>(request: &InboundRequest) -> Result<(String, Q), CallError> {
+pub(super) fn only_entry<Q: DeserializeOwned>(
+    request: &InboundRequest,
+) -> Result<(String, Q), CallError> {
     let mut entries: BTreeMap<String, Q> = request.decode()?;
     match entries.pop_first() {
         Some(entry) if entries.is_empty() => Ok(entry),

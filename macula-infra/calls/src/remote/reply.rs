@@ -12,6 +12,7 @@ use ::metrics::Counter;
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
+use macula_core::supervision::actor::serving::CallTime;
 use macula_core::wire::{EncodeError, HeaderFlags, MessageKind, to_body};
 use macula_infra_transport::PeerHandle;
 use macula_infra_transport::lane::{FrameWriter, SendFrameError};
@@ -115,7 +116,7 @@ pub struct InboundCall {
     /// Set by [`count`](Self::count). Calls of ports are not counted.
     open: OnceLock<CountedCall>,
     /// Lasts from the arrival of the request to its response.
-    _span: Span,
+    span: Span,
 }
 
 /// Properties of an inbound request.
@@ -156,7 +157,7 @@ impl InboundCall {
             has_response: AtomicBool::new(false),
             memory: OnceLock::new(),
             open: OnceLock::new(),
-            _span: span,
+            span,
         }
     }
 
@@ -192,8 +193,17 @@ impl InboundCall {
     }
 
     /// Counts the request as accepted by its handler.
-    pub(super) fn accepted(&self) {
+    pub(crate) fn accepted(&self) {
         self.parts.sink.accepted();
+    }
+
+    pub(crate) const fn span(&self) -> &Span {
+        &self.span
+    }
+
+    /// Returns the time for which the caller waits.
+    pub(crate) const fn time(&self) -> CallTime {
+        CallTime { timeout: self.parts.timeout, deadline: self.parts.deadline }
     }
 
     /// Returns the id of the calling node.

@@ -230,10 +230,7 @@ impl<M: ractor::Message> CallHandler for ActorCallHandler<M> {
 
             let Err(error) = self.handle.cast(message) else { return call.accepted() };
             let refusal = match &error {
-                SendError::Full { capacity, .. } => {
-                    let reason = format!("the actor's queue of {capacity} messages is full");
-                    CallError::Refused(CallRefusal::Overloaded(reason))
-                }
+                SendError::Full { capacity, .. } => queue_full(*capacity),
                 SendError::Unavailable { presence, .. } => absent(*presence),
                 _ => CallError::Unavailable(Unavailability::Absent(error.to_string())),
             };
@@ -261,7 +258,12 @@ impl<M: ractor::Message> CallHandler for ActorCallHandler<M> {
     }
 }
 
-fn absent(presence: Availability) -> CallError {
+pub(crate) fn queue_full(capacity: usize) -> CallError {
+    let reason = format!("the actor's queue of {capacity} messages is full");
+    CallError::Refused(CallRefusal::Overloaded(reason))
+}
+
+pub(crate) fn absent(presence: Availability) -> CallError {
     let reason = match presence {
         Availability::Unborn => "not started yet",
         Availability::Up => "queue full",

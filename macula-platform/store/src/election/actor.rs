@@ -13,7 +13,7 @@ const RESIGN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the worker with the id `election`. When an incarnation of it ends, all candidates of
 /// this node are deposed, and the next incarnation campaigns again. An orderly stop resigns all
-/// leaderships, so that other nodes need not wait. After a crash the leases expire by themselves.
+/// leaderships, so that other nodes need not wait. After a crash, the next incarnation revokes the leases.
 ///
 /// # Errors
 ///

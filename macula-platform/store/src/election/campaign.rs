@@ -1,6 +1,6 @@
 //! Candidacies of actors: each event is a message.
 
-use macula_core::supervision::{Handle, SendError};
+use macula_core::supervision::{Handle, SendError, WorkerHandle as _};
 use tokio::task::AbortHandle;
 
 use super::candidacy::{Candidacy, Event};
@@ -41,15 +41,44 @@ impl Elections {
         message: impl Fn(Event) -> M + Send + Sync + 'static,
     ) -> Result<ActorCampaign, Error> {
         let candidacy = self.campaign(name, options)?;
-        let forwarding = tokio::spawn(forward(candidacy, actor, message));
+        let forwarding = tokio::spawn(campaign_across_revivals(
+            self.clone(),
+            candidacy,
+            options,
+            actor,
+            message,
+        ));
         Ok(ActorCampaign(forwarding.abort_handle()))
+    }
+}
+
+/// Campaigns until the actor is removed. An actor that stays down is no candidate until it is revived.
+async fn campaign_across_revivals<M: ractor::Message>(
+    elections: Elections,
+    mut candidacy: Candidacy,
+    options: Options,
+    actor: Handle<M>,
+    message: impl Fn(Event) -> M + Send + Sync,
+) {
+    let name = candidacy.name().to_owned();
+    loop {
+        forward(candidacy, &actor, &message).await;
+        if actor.lifecycle().wait_revived(0).await.is_none() {
+            return;
+        }
+        candidacy = match elections.campaign(&name, options) {
+            Ok(candidacy) => candidacy,
+            Err(error) => {
+                return tracing::error!(election = name, %error, "a revived actor cannot campaign again");
+            }
+        };
     }
 }
 
 async fn forward<M: ractor::Message>(
     mut candidacy: Candidacy,
-    actor: Handle<M>,
-    message: impl Fn(Event) -> M + Send + Sync,
+    actor: &Handle<M>,
+    message: &(impl Fn(Event) -> M + Send + Sync),
 ) {
     while let Some(incarnation) = actor.ready().await {
         loop {
@@ -61,7 +90,7 @@ async fn forward<M: ractor::Message>(
             let Some(event) = event else { return };
 
             let is_elected = matches!(event, Event::Elected(_));
-            if !deliver(&actor, incarnation, event, &message).await {
+            if !deliver(actor, incarnation, event, message).await {
                 if is_elected {
                     // The actor did not receive the election, so it does not receive its end
                     // either.

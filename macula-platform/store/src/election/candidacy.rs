@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::conditions::ConditionGuard;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::config::Options;
 use super::leadership::{ElectedLeaderState, FencingToken, LeaderDeposed, Leadership, LossReason};
 use super::metrics;
+use super::proto::AbandonedLease;
 use crate::kv;
 
 /// Event of a candidacy. The two alternate, and the first is [`Elected`](Self::Elected).
@@ -166,6 +167,18 @@ pub(super) struct CandidacyState {
     pub(super) intent: watch::Sender<CandidacyIntent>,
     obstacle: watch::Sender<Option<kv::Error>>,
     degraded: parking_lot::Mutex<Option<ConditionGuard>>,
+    /// Remains of the last driver. A driver holds the lock while it exists, because an aborted one ends only a moment later.
+    pub(super) interrupted: Arc<tokio::sync::Mutex<Option<InterruptedDriver>>>,
+}
+
+/// Lease of a driver that was dropped, with the means to revoke it safely.
+#[derive(Debug)]
+pub(super) struct InterruptedDriver {
+    pub(super) lease: AbandonedLease,
+    /// Client that knows the cluster of the lease. Another cluster may have granted the same number.
+    pub(super) kv: kv::Kv,
+    /// Signal that all clones of the leadership under this token were dropped.
+    pub(super) released: Option<(FencingToken, oneshot::Receiver<()>)>,
 }
 
 /// Status of the candidacy, set by the driver.
@@ -194,6 +207,7 @@ impl CandidacyState {
             intent: watch::Sender::default(),
             obstacle: watch::Sender::default(),
             degraded: parking_lot::Mutex::default(),
+            interrupted: Arc::default(),
         }
     }
 

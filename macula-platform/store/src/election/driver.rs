@@ -11,10 +11,10 @@ use macula_core::network::BoxedFuture;
 use macula_core::random::SeededRng;
 use macula_core::supervision::background::stopped;
 use macula_platform_raft::timer::Timer;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{OwnedMutexGuard, oneshot, watch};
 use tracing::{Instrument as _, Span};
 
-use super::candidacy::{CandidacyIntent, CandidacyState};
+use super::candidacy::{CandidacyIntent, CandidacyState, InterruptedDriver};
 use super::leadership::{ElectedLeaderState, FencingToken, Leadership, LossReason, Replaced};
 use super::name::{self, ElectionRecord};
 use super::observation::{KeySnapshot, KeyWatcher};
@@ -40,8 +40,14 @@ pub(super) async fn drive(
     random: SeededRng,
     stop: watch::Receiver<bool>,
 ) -> bool {
+    let mut remains = Arc::clone(&candidacy.interrupted).lock_owned().await;
+    let interrupted = remains.take();
+
     // Each candidacy has its own notification that the cluster was replaced.
-    let context = CandidacyContext { kv: context.kv.for_other_user(), ..context };
+    let kv = interrupted
+        .as_ref()
+        .map_or_else(|| context.kv.for_other_user(), |earlier| earlier.kv.clone());
+    let context = CandidacyContext { kv, ..context };
     let watcher = KeyWatcher::new(context.kv.clone(), name::key(&candidacy.name));
     let mut task = CandidacyTask {
         intent: candidacy.intent.subscribe(),
@@ -54,7 +60,12 @@ pub(super) async fn drive(
         retry: config.ttl / 8,
         stop,
         is_stopping: false,
+        remains,
     };
+    if let Some(InterruptedDriver { lease, released, .. }) = interrupted {
+        task.released = released;
+        task.machine.take_over(task.context.timer.now(), lease);
+    }
 
     task.intent.mark_changed();
     task.watch_key(watcher);
@@ -94,6 +105,7 @@ struct CandidacyTask {
     /// Holds `true` once the node stops gracefully.
     stop: watch::Receiver<bool>,
     is_stopping: bool,
+    remains: OwnedMutexGuard<Option<InterruptedDriver>>,
 }
 
 impl CandidacyTask {
@@ -286,6 +298,11 @@ impl Drop for CandidacyTask {
     fn drop(&mut self) {
         self.candidacy.depose(LossReason::Interrupted);
         self.candidacy.unblock();
+        *self.remains = self.machine.abandon().map(|lease| InterruptedDriver {
+            lease,
+            kv: self.context.kv.clone(),
+            released: self.released.take(),
+        });
     }
 }
 

@@ -212,6 +212,11 @@ enum State {
     Yielding(ActiveLease),
 }
 
+/// Lease that a candidate held when its driver was interrupted. The next driver revokes it, so that no node has to wait for
+/// its expiry.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct AbandonedLease(State);
+
 /// State of the election's key at a revision.
 #[derive(Debug, Clone, Copy)]
 struct SeenElectionKey {
@@ -257,6 +262,28 @@ impl ElectionCandidate {
             lost: None,
             deadlines: TimerQueue::new(),
             out: VecDeque::new(),
+        }
+    }
+
+    /// Returns the lease that has to be revoked if this machine gets no further input.
+    pub(super) fn abandon(&self) -> Option<AbandonedLease> {
+        let (State::Claiming { lease, .. }
+        | State::Leading(ActiveLease { lease, .. })
+        | State::Yielding(ActiveLease { lease, .. })) = self.state
+        else {
+            return None;
+        };
+        (self.lost != Some(lease)).then_some(AbandonedLease(self.state))
+    }
+
+    /// Takes over the lease of an earlier machine, before the first input.
+    ///
+    /// That leadership has ended with its driver. As after any other end, its lease is revoked only after `Released`.
+    pub(super) fn take_over(&mut self, now: Instant, AbandonedLease(state): AbandonedLease) {
+        match state {
+            State::Claiming { lease, .. } => self.release(lease),
+            State::Leading(tenure) | State::Yielding(tenure) => self.begin_yielding(now, tenure),
+            State::Idle | State::Waiting | State::Granting { .. } => {}
         }
     }
 
@@ -458,14 +485,18 @@ impl ElectionCandidate {
 
     fn depose(&mut self, now: Instant, tenure: ActiveLease, reason: LossReason) {
         self.out.push_back(Output::Deposed { token: tenure.token, why: reason });
-        self.state = State::Yielding(tenure);
-        self.deadlines.clear_all();
-        // At that time the lease has expired by any clock, and needs no revocation.
-        self.deadlines.set(Timer::Expiry, tenure.until.max(now) + self.config.ttl / 3);
+        self.begin_yielding(now, tenure);
 
         if matches!(reason, LossReason::Asked | LossReason::Resigned) {
             self.defers_until = Some(now + self.config.ttl);
         }
+    }
+
+    fn begin_yielding(&mut self, now: Instant, tenure: ActiveLease) {
+        self.state = State::Yielding(tenure);
+        self.deadlines.clear_all();
+        // At that time the lease has expired by any clock, and needs no revocation.
+        self.deadlines.set(Timer::Expiry, tenure.until.max(now) + self.config.ttl / 3);
     }
 
     /// Ends the leadership under this token.

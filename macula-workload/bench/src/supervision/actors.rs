@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_workload::actor;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort, SupervisionEvent};
 use tokio::sync::{Notify, mpsc};
 
@@ -37,7 +38,24 @@ impl Actor for Fragile {
     }
 }
 
-/// Plain ractor's way: a parent that spawns the child again in its supervision handler.
+/// As [`Fragile`], with `#[actor]`.
+pub(super) struct TypedFragile;
+
+#[actor]
+impl TypedFragile {
+    #[start]
+    pub(super) fn start(started: mpsc::Sender<Instant>) -> anyhow::Result<Self> {
+        started.try_send(TokioClock.now())?;
+        Ok(Self)
+    }
+
+    #[expect(clippy::panic, reason = "the panic is what is measured")]
+    pub(super) async fn crash(&self) {
+        panic!("crash");
+    }
+}
+
+/// Plain ractor's way: a parent that logs the failure of its child, and spawns the child again.
 pub(super) struct Respawner;
 
 impl Actor for Respawner {
@@ -60,7 +78,8 @@ impl Actor for Respawner {
         event: SupervisionEvent,
         started: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        if matches!(event, SupervisionEvent::ActorFailed(..)) {
+        if let SupervisionEvent::ActorFailed(child, reason) = event {
+            tracing::error!(supervisor = %myself.get_id(), offender = %child.get_id(), %reason, "child failed");
             drop(Actor::spawn_linked(None, Fragile, started.clone(), myself.get_cell()).await?);
         }
         Ok(())
@@ -75,11 +94,36 @@ pub(super) enum CountingMessage {
     Echo(u64, RpcReplyPort<u64>),
 }
 
+/// State of [`CountingActor`], and by itself the same actor with `#[actor]`.
 pub(super) struct CastCount {
     count: u64,
     /// Count at which `done` is notified, and counting begins again.
     target: u64,
     done: Arc<Notify>,
+}
+
+#[actor]
+impl CastCount {
+    #[start]
+    pub(super) const fn new(target: u64, done: Arc<Notify>) -> Self {
+        Self { count: 0, target, done }
+    }
+
+    fn add_one(&mut self) {
+        self.count += 1;
+        if self.count == self.target {
+            self.count = 0;
+            self.done.notify_one();
+        }
+    }
+
+    pub(super) async fn count(&mut self) {
+        self.add_one();
+    }
+
+    pub(super) async fn echo(&self, number: u64) -> u64 {
+        number
+    }
 }
 
 impl Actor for CountingActor {
@@ -92,23 +136,17 @@ impl Actor for CountingActor {
         _myself: ActorRef<CountingMessage>,
         (target, done): Self::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
-        Ok(CastCount { count: 0, target, done })
+        Ok(CastCount::new(target, done))
     }
 
     async fn handle(
         &self,
         _myself: ActorRef<CountingMessage>,
         message: CountingMessage,
-        CastCount { count, target, done }: &mut Self::State,
+        state: &mut CastCount,
     ) -> Result<(), ActorProcessingErr> {
         match message {
-            CountingMessage::Count => {
-                *count += 1;
-                if *count == *target {
-                    *count = 0;
-                    done.notify_one();
-                }
-            }
+            CountingMessage::Count => state.add_one(),
             CountingMessage::Echo(number, port) => drop(port.send(number)),
         }
         Ok(())
@@ -128,12 +166,21 @@ impl Actor for NoopActor {
     }
 }
 
+/// As [`NoopActor`], with `#[actor]`.
+#[derive(Default)]
+pub(super) struct TypedNoop;
+
+#[actor]
+impl TypedNoop {
+    async fn ping(&self) {}
+}
+
 /// Parent of raw children that starts them on request, and ignores their exits.
 pub(super) struct Parent;
 
 pub(super) enum ParentMsg {
-    /// Start this many, and reply when done.
-    Start(usize, RpcReplyPort<()>),
+    /// Start a child, and reply when it has started.
+    Start(RpcReplyPort<()>),
 }
 
 impl Actor for Parent {
@@ -152,12 +199,10 @@ impl Actor for Parent {
     async fn handle(
         &self,
         myself: ActorRef<ParentMsg>,
-        ParentMsg::Start(count, done): ParentMsg,
+        ParentMsg::Start(done): ParentMsg,
         _state: &mut (),
     ) -> Result<(), ActorProcessingErr> {
-        for _ in 0..count {
-            drop(Actor::spawn_linked(None, NoopActor, (), myself.get_cell()).await?);
-        }
+        drop(Actor::spawn_linked(None, NoopActor, (), myself.get_cell()).await?);
         drop(done.send(()));
         Ok(())
     }

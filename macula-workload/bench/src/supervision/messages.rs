@@ -4,123 +4,106 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::supervision::{Handle, Mailbox, Supervisor, TreeOptions, Worker};
-use ractor::rpc::CallResult;
-use ractor::{Actor, ActorRef};
+use macula_core::supervision::{Mailbox, Supervisor, TreeOptions, Worker};
+use ractor::Actor;
 use tokio::sync::Notify;
 
-use super::ROUNDS;
-use super::actors::{CountingActor, CountingMessage};
+use super::actors::{CastCount, CountingActor, CountingMessage};
+use super::{ROUNDS, per_second};
 use crate::report::{Measure, quantile};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Rates of one kind of message in each round.
+#[derive(Default)]
+struct RoundRates {
+    raw: Vec<f64>,
+    hand_written: Vec<f64>,
+    typed: Vec<f64>,
+}
 
 pub(super) async fn measure(casts: usize, calls: usize) -> anyhow::Result<Vec<Measure>> {
     let done = Arc::new(Notify::new());
     let arguments = (casts as u64, Arc::clone(&done));
     let raw = Actor::spawn(None, CountingActor, arguments.clone()).await?.0;
 
-    let worker = Worker::new("sink", move || (CountingActor, arguments.clone()))?;
-    let worker = worker.mailbox(Mailbox { capacity: casts, ..Mailbox::default() });
-    let (spec, handle) = worker.split();
-    let root = Supervisor::new("top")?.child(spec).start(TreeOptions::default()).await?;
+    let mailbox = Mailbox::default().capacity(casts).timeout(CALL_TIMEOUT);
+    let (typed_spec, typed) =
+        CastCount::worker("typed", casts as u64, Arc::clone(&done))?.mailbox(mailbox).split();
+    let (spec, handle) =
+        Worker::new("sink", move || (CountingActor, arguments.clone()))?.mailbox(mailbox).split();
+    let root =
+        Supervisor::new("top")?.child(spec).child(typed_spec).start(TreeOptions::default()).await?;
 
-    let mut cast = Vec::new();
-    let mut raw_cast = Vec::new();
-    let mut call = Vec::new();
-    let mut raw_call = Vec::new();
-    // The measurements alternate in each round, so that a slow phase of the machine affects both.
+    let mut cast = RoundRates::default();
+    let mut call = RoundRates::default();
+    // The measurements alternate in each round, so that a slow phase of the machine affects all.
     for _ in 0..ROUNDS {
-        raw_cast.push(raw_casts(&raw, casts, &done).await?);
-        cast.push(handle_casts(&handle, casts, &done).await?);
-        raw_call.push(raw_calls(&raw, calls).await?);
-        call.push(handle_calls(&handle, calls).await?);
+        cast.raw.push(
+            cast_rate(&raw, casts, &done, |raw| Ok(raw.cast(CountingMessage::Count)?)).await?,
+        );
+        cast.hand_written.push(
+            cast_rate(&handle, casts, &done, |handle| Ok(handle.cast(CountingMessage::Count)?))
+                .await?,
+        );
+        cast.typed.push(cast_rate(&typed, casts, &done, |typed| Ok(typed.count().cast()?)).await?);
+
+        let (raw, handle, typed) = (raw.clone(), handle.clone(), typed.clone());
+        let echo = |number| move |port| CountingMessage::Echo(number, port);
+        let raw_calls = call_rate(calls, async move |number| {
+            Ok(raw.call(echo(number), Some(CALL_TIMEOUT)).await?.unwrap_or(u64::MAX))
+        });
+        call.raw.push(tokio::spawn(raw_calls).await??);
+        let handle_calls =
+            call_rate(calls, async move |number| Ok(handle.call(echo(number)).await?));
+        call.hand_written.push(tokio::spawn(handle_calls).await??);
+        let typed_calls = call_rate(calls, async move |number| Ok(typed.echo(number).await?));
+        call.typed.push(tokio::spawn(typed_calls).await??);
     }
 
     raw.stop(None);
     root.stop().await;
 
-    let median = quantile(&mut call, 0.5);
-    let raw_median = quantile(&mut raw_call, 0.5);
+    let raw_cast = quantile(&mut cast.raw, 0.5);
+    let raw_call = quantile(&mut call.raw, 0.5);
+    let hand_written_call = quantile(&mut call.hand_written, 0.5);
+    let casts = |name, rates| {
+        Measure::new(name, "1/s", quantile(rates, 0.5)).against("cast to a raw ActorRef", raw_cast)
+    };
+    let calls =
+        |name, rate| Measure::new(name, "1/s", rate).against("call of a raw ActorRef", raw_call);
     Ok(vec![
-        Measure::new("cast", "1/s", quantile(&mut cast, 0.5))
-            .against("cast to a raw ActorRef", quantile(&mut raw_cast, 0.5)),
-        Measure::new("call", "1/s", median).against("call of a raw ActorRef", raw_median),
-        Measure::new("call_round_trip", "us", 1e6 / median)
-            .against("call of a raw ActorRef", 1e6 / raw_median),
+        casts("cast", &mut cast.hand_written),
+        casts("actor_cast", &mut cast.typed),
+        calls("call", hand_written_call),
+        calls("actor_call", quantile(&mut call.typed, 0.5)),
+        Measure::new("call_round_trip", "us", 1e6 / hand_written_call)
+            .against("call of a raw ActorRef", 1e6 / raw_call),
     ])
 }
 
-fn rate(count: usize, elapsed: Duration) -> f64 {
-    #[expect(clippy::cast_precision_loss, reason = "a count far below 2^52")]
-    let count = count as f64;
-    count / elapsed.as_secs_f64()
-}
-
-async fn raw_casts(
-    raw: &ActorRef<CountingMessage>,
+/// Casts from a task, and waits until the actor has handled all messages.
+async fn cast_rate<H: Clone + Send + 'static>(
+    actor: &H,
     casts: usize,
-    done: &Arc<Notify>,
+    done: &Notify,
+    cast: impl Fn(&H) -> anyhow::Result<()> + Send + 'static,
 ) -> anyhow::Result<f64> {
-    let raw = raw.clone();
+    let actor = actor.clone();
     let begin = TokioClock.now();
-    let sender = tokio::spawn(async move {
-        for _ in 0..casts {
-            raw.cast(CountingMessage::Count)?;
-        }
-        anyhow::Ok(())
-    });
+    tokio::spawn(async move { (0..casts).try_for_each(|_| cast(&actor)) }).await??;
     done.notified().await;
-    sender.await??;
-    Ok(rate(casts, TokioClock.now() - begin))
+    Ok(per_second(casts, TokioClock.now() - begin))
 }
 
-async fn handle_casts(
-    handle: &Handle<CountingMessage>,
-    casts: usize,
-    done: &Arc<Notify>,
+/// Makes one call after the other.
+async fn call_rate(
+    calls: usize,
+    echo: impl AsyncFn(u64) -> anyhow::Result<u64>,
 ) -> anyhow::Result<f64> {
-    let handle = handle.clone();
     let begin = TokioClock.now();
-    let sender = tokio::spawn(async move {
-        for _ in 0..casts {
-            handle.cast(CountingMessage::Count)?;
-        }
-        anyhow::Ok(())
-    });
-    done.notified().await;
-    sender.await??;
-    Ok(rate(casts, TokioClock.now() - begin))
-}
-
-async fn raw_calls(raw: &ActorRef<CountingMessage>, calls: usize) -> anyhow::Result<f64> {
-    let raw = raw.clone();
-    let begin = TokioClock.now();
-    tokio::spawn(async move {
-        for number in 0..calls as u64 {
-            let response =
-                raw.call(|port| CountingMessage::Echo(number, port), Some(CALL_TIMEOUT)).await?;
-            anyhow::ensure!(response == CallResult::Success(number), "unexpected response");
-        }
-        anyhow::Ok(())
-    })
-    .await??;
-    Ok(rate(calls, TokioClock.now() - begin))
-}
-
-async fn handle_calls(handle: &Handle<CountingMessage>, calls: usize) -> anyhow::Result<f64> {
-    let handle = handle.clone();
-    let begin = TokioClock.now();
-    tokio::spawn(async move {
-        for number in 0..calls as u64 {
-            let response = handle
-                .timeout(CALL_TIMEOUT)
-                .call(|port| CountingMessage::Echo(number, port))
-                .await?;
-            anyhow::ensure!(response == number, "unexpected response");
-        }
-        anyhow::Ok(())
-    })
-    .await??;
-    Ok(rate(calls, TokioClock.now() - begin))
+    for number in 0..calls as u64 {
+        anyhow::ensure!(echo(number).await? == number, "unexpected response");
+    }
+    Ok(per_second(calls, TokioClock.now() - begin))
 }

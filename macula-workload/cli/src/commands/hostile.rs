@@ -67,6 +67,7 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("tree", &[], Error),
     ("top", &[], Error),
     ("events", &[], With("{}")),
+    ("kill", &["HOSTILE"], With("{}")),
     ("restart", &["HOSTILE"], With("{}")),
     ("doctor", &["--config", "FOLDER/none.toml"], Nothing),
     ("bundle", &["FOLDER/bundle"], With("{}")),

@@ -1,4 +1,4 @@
-//! `macula status`, `tree`, `restart`, `drain`, `log-level` and `console`: operation of a running node.
+//! `macula status`, `tree`, `restart`, `kill`, `drain`, `log-level` and `console`: operation of a running node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +9,9 @@ use macula_core::escape;
 use macula_terminal::loads::LoadTable;
 use macula_workload::ErrorCode;
 use macula_workload::admin::op::node::{FeatureStatus, FindingFields, NodeStatus};
-use macula_workload::admin::op::tree::{CancelledDrain, DrainResult, PolicyInEffect};
+use macula_workload::admin::op::tree::{
+    CancelledDrain, DrainResult, KillOutcome, KilledActor, PolicyInEffect,
+};
 use macula_workload::admin::{AdminRequest, op};
 use macula_workload::path::{InvalidId, Path};
 use macula_workload::supervision::TreeNode;
@@ -48,7 +50,7 @@ pub(super) struct TreeArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(super) struct RestartArgs {
+pub(super) struct ActorArgs {
     /// Path of the actor in the tree, as `macula tree` shows it, such as `platform/consensus`.
     #[arg(value_name = "PATH")]
     path: String,
@@ -202,10 +204,36 @@ fn policy(
     }
 }
 
-pub(super) fn restart(RestartArgs { path, target }: &RestartArgs) -> Result<(), CommandFailure> {
+pub(super) fn restart(ActorArgs { path, target }: &ActorArgs) -> Result<(), CommandFailure> {
     query(target, op::RestartActor { path: path.clone() })?.print(target, |done| {
         format!("restarted {}, incarnation {}", escape::line(path), done.incarnation)
     })
+}
+
+/// Fails if the killed incarnation still runs.
+pub(super) fn kill(ActorArgs { path, target }: &ActorArgs) -> Result<(), CommandFailure> {
+    let done = query(target, op::KillActor { path: path.clone() })?;
+    let KilledActor { killed, outcome, incarnation, .. } = *done;
+    let actor = format!("incarnation {killed} of {}", escape::line(path));
+
+    let text = match outcome {
+        KillOutcome::Restarted => {
+            format!("killed {actor}; incarnation {} runs", incarnation.unwrap_or_default())
+        }
+        KillOutcome::Restarting => {
+            format!("killed {actor}; it does not run again yet: see `macula tree`")
+        }
+        KillOutcome::Ended => format!("killed {actor}; its supervisor does not restart it"),
+        KillOutcome::Stuck => {
+            format!("{actor} still runs after its kill, because its code does not await")
+        }
+        KillOutcome::Scheduled => {
+            format!(
+                "{actor} serves this command, and is killed after the response: `macula tree` shows its restart"
+            )
+        }
+    };
+    done.print_unless((outcome == KillOutcome::Stuck).then(|| text.clone()), target, |_| text)
 }
 
 /// Fails if work is left.

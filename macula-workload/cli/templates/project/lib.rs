@@ -1,8 +1,7 @@
 //! Counts words for all nodes of the mesh.
 
-use macula_workload::Result;
 use macula_workload::prelude::*;
-use ractor::{ActorProcessingErr, ActorRef};
+use macula_workload::{Result, actor};
 
 /// Starts the program on a node.
 pub async fn start(node: Node) -> Result<()> {
@@ -11,7 +10,7 @@ pub async fn start(node: Node) -> Result<()> {
     let workers = node.spawn_pool(workers).await?;
 
     // A supervised actor: after a panic it starts again, with a new state.
-    let tally = node.spawn(Worker::new("tally", || (Tally, ()))?).await?;
+    let tally = node.spawn(Tally::worker("tally")?).await?;
 
     // Every node can call these procedures. Calls are spread over the nodes that run this program.
     let total = with_state(&tally, total);
@@ -24,17 +23,17 @@ pub async fn start(node: Node) -> Result<()> {
 #[derive(Clone)]
 struct Parts {
     workers: PoolHandle<String, usize>,
-    tally: Handle<Msg>,
+    tally: ActorHandle<Tally>,
 }
 
 async fn count(parts: Parts, text: String) -> Result<usize> {
     let words = parts.workers.call(text).await?;
-    parts.tally.cast(Msg::Add(words)).ok(); // refused while the actor restarts
+    parts.tally.add(words).cast().ok(); // refused while the actor restarts
     Ok(words)
 }
 
-async fn total(tally: Handle<Msg>, _: ()) -> Result<usize> {
-    Ok(tally.call(Msg::Total).await?)
+async fn total(tally: ActorHandle<Tally>, _: ()) -> Result<usize> {
+    Ok(tally.total().await?)
 }
 
 async fn count_words(text: String) -> usize {
@@ -42,21 +41,18 @@ async fn count_words(text: String) -> usize {
 }
 
 /// Sum of the words that this node has counted.
-struct Tally;
+#[derive(Default)]
+struct Tally {
+    total: usize,
+}
 
-#[ractor::actor(message = enum Msg, state = usize, crate_path = ractor)]
+#[actor]
 impl Tally {
-    async fn pre_start(&self, _: ActorRef<Msg>, _: ()) -> Result<usize, ActorProcessingErr> {
-        Ok(0)
+    async fn add(&mut self, words: usize) {
+        self.total += words;
     }
 
-    #[ractor::message(Add(words))]
-    fn add(&self, words: usize, total: &mut usize) {
-        *total += words;
-    }
-
-    #[ractor::rpc(Total)]
-    fn total(&self, total: &usize) -> usize {
-        *total
+    async fn total(&self) -> usize {
+        self.total
     }
 }

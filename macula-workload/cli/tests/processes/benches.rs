@@ -41,6 +41,10 @@ fn bench_supervision_prints_value_and_baseline_of_each_ratio() {
         "dynamic_start",
         "dynamic_memory",
         "dynamic_stop",
+        "actor_restart",
+        "actor_cast",
+        "actor_call",
+        "actor_memory",
     ] {
         assert!(names.contains(&name), "{name} is missing");
     }

@@ -64,4 +64,4 @@ pub use raft::{
 pub use rpc::{RpcCall, RpcList, RpcProviders};
 pub use service::ServiceCall;
 pub use topics::{Publish, Subscribe, Topics};
-pub use tree::{ActorPolicy, CancelDrain, Drain, RestartActor, StopActor, Tree};
+pub use tree::{ActorPolicy, CancelDrain, Drain, KillActor, RestartActor, StopActor, Tree};

@@ -69,6 +69,7 @@ operations! {
     single ActorList        "actor_list"        Read    [GET "/actors"] -> actors::ActorListPage;
     single ActorPolicy      "actor_policy"      Read    [GET "/tree/policy/{*path}"] -> tree::PolicyInEffect;
     single RestartActor     "restart_actor"     Operate [POST "/tree/restart/{*path}"] -> tree::RestartedActor;
+    single KillActor        "kill_actor"        Operate [POST "/tree/kill/{*path}"] -> tree::KilledActor;
     single StopActor        "stop_actor"        Operate [POST "/tree/stop/{*path}"] -> tree::StoppedActor;
     single Drain            "drain"             Operate [POST "/drain"] reserve -> tree::DrainResult;
     single CancelDrain      "cancel_drain"      Operate [DELETE "/drain"] reserve -> tree::CancelledDrain;

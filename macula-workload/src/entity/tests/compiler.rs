@@ -1,4 +1,4 @@
-//! Output of the compiler for the programs in `macros/tests/programs/`.
+//! Output of the compiler for the programs in `macula-core/macros/tests/programs/`.
 //!
 //! A line with `//~ TEXT` has an error with that text, and no other line has an error or a warning. The programs are checked
 //! outside of the workspace, with the library that cargo has built for these tests as their only dependency.
@@ -46,7 +46,7 @@ fn compile(compiler: &str, library: &Path, program: &str) -> Output {
 }
 
 fn check(compiler: &str, name: &str) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("macros/tests/programs");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../macula-core/macros/tests/programs");
     let program = std::fs::read_to_string(folder.join(name)).unwrap();
     let output = compile(compiler, &LIBRARY, &program);
     let errors = String::from_utf8(output.stderr).unwrap();
@@ -76,16 +76,19 @@ fn check(compiler: &str, name: &str) {
 #[test]
 fn attribute_reports_each_mistake_at_its_line() {
     check("rustc", "refused.rs");
+    check("rustc", "refused_actors.rs");
 }
 
 #[needs(rustc)]
 #[test]
 fn compiler_reports_each_wrong_type_at_its_line() {
     check("rustc", "mistyped.rs");
+    check("rustc", "mistyped_actors.rs");
 }
 
 #[needs(rustc, clippy-driver)]
 #[test]
 fn generated_code_passes_strict_lints() {
     check("clippy-driver", "strict.rs");
+    check("clippy-driver", "strict_actors.rs");
 }

@@ -241,8 +241,26 @@ async fn group_subscription_ends_with_given_up_worker_and_loses_nothing_at_reviv
         until(async || cook.node.pubsub().subscriptions() == 0).await;
 
         cook.node.workload().restart_running(cook_id()).await.unwrap();
-        cook.subscribe(&handle).await;
         cook.assert_all_handled().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn to_actor_goes_on_after_revival_and_counts_messages_meanwhile() {
+    for group in [None, Some("kitchen")] {
+        let cook = Cook::new(Form::ToActor, group, 0).await;
+        let handle = cook.node.spawn(cook.worker().intensity(0, MINUTE)).await.unwrap();
+        cook.subscribe(&handle).await;
+        assert_eq!(handle.kill_actor().await, None);
+        cook.node.pubsub().send("orders", &7_u32).await.unwrap();
+        sleep(MINUTE).await;
+        assert_eq!(handle.stats().dead_letters, u64::from(group.is_none()));
+
+        cook.node.workload().restart_running(cook_id()).await.unwrap();
+        sleep(WORK).await;
+        cook.node.pubsub().send("orders", &8_u32).await.unwrap();
+        sleep(MINUTE).await;
+        assert_eq!(cook.handled(), [8], "{group:?}");
     }
 }
 

@@ -102,3 +102,16 @@ async fn actor_campaign_ends_with_its_actor() {
     assert!(matches!(next.next().await, Some(Event::Elected(_))));
     assert_eq!(next.name(), NAME);
 }
+
+#[tokio::test(start_paused = true)]
+async fn actor_campaign_pauses_while_its_actor_is_down() {
+    let (mut nodes, events) = (Nodes::new(1, None).await, EventLog::default());
+    let (elections, (root, actor)) = (nodes.boot(11), busy_actor(Arc::clone(&events)).await);
+    let _campaign = elections.campaign_for(NAME, options(), actor, RecorderMsg::Event).unwrap();
+    root.handle().terminate_child("actor").await.unwrap();
+    until(|| elections.0.candidacies.lock().is_empty()).await;
+
+    events.lock().clear();
+    root.handle().restart_child("actor").await.unwrap();
+    until(|| events.lock().iter().any(|(_, token)| token.is_some())).await;
+}

@@ -9,7 +9,8 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::error_code::ErrorCode;
 use macula_core::path::{ChildId, Path};
 use macula_core::supervision::{
-    ActorLoad, AdminError, ChildState, PolicySource, PolicyValue, SupervisorHandle, TreeNode,
+    ActorLoad, AdminError, Availability, ChildState, ExitReason, PolicySource, PolicyValue,
+    SupervisorHandle, TreeNode,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,9 @@ use crate::setting::section_path;
 
 /// Time limit for a restarted actor to run again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time in which a response leaves, before the actor that sends it is killed.
+const RESPONSE_DELAY: Duration = Duration::from_millis(200);
 
 /// Interval at which the actor's state is read meanwhile.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -224,6 +228,107 @@ impl Handler for RestartActor {
     }
 }
 
+/// Kill an actor as a crash would, and report what its supervisor does.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KillActor {
+    /// The actor's path in the tree.
+    pub path: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct KilledActor {
+    pub path: String,
+    /// Incarnation that was killed.
+    pub killed: u64,
+    pub outcome: KillOutcome,
+    /// Incarnation that runs now.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incarnation: Option<u64>,
+}
+
+/// State of a killed actor at the time of the response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum KillOutcome {
+    /// The actor runs again.
+    Restarted,
+    /// The actor does not run again after 10 s: it waits for a back-off, or its start fails or is slow.
+    Restarting,
+    /// The supervisor does not restart the actor.
+    Ended,
+    /// The killed incarnation still runs after 10 s, because its code does not await.
+    Stuck,
+    /// The actor serves this request, and is killed after the response.
+    Scheduled,
+}
+
+impl Handler for KillActor {
+    async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
+        let Self { path } = self;
+        let (supervisor, id) = position(call.node, &path)?;
+
+        if serves_requests(&path)? {
+            let killed = supervisor.which_child(id.clone()).await.map_err(with_hint)?.incarnation;
+            tokio::spawn(async move {
+                tokio::time::sleep(RESPONSE_DELAY).await;
+                if let Err(error) = supervisor.kill_child(id).await {
+                    tracing::warn!(%error, "failed to kill an actor on request");
+                }
+            });
+            return Ok(KilledActor {
+                path,
+                killed,
+                outcome: KillOutcome::Scheduled,
+                incarnation: None,
+            });
+        }
+
+        let killed = supervisor.kill_child(id.clone()).await.map_err(with_hint)?;
+        let deadline = TokioClock.now() + RESTART_TIMEOUT;
+        loop {
+            let (outcome, incarnation) = kill_outcome(&supervisor, &id, killed).await;
+            if matches!(outcome, KillOutcome::Restarted | KillOutcome::Ended)
+                || TokioClock.now() >= deadline
+            {
+                return Ok(KilledActor { path, killed, outcome, incarnation });
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Returns the state of a killed child, and its running incarnation.
+async fn kill_outcome(
+    supervisor: &SupervisorHandle,
+    id: &ChildId,
+    killed: u64,
+) -> (KillOutcome, Option<u64>) {
+    let child = match supervisor.which_child(id.clone()).await {
+        Ok(child) => child,
+        // The kill may have exceeded the intensity of the supervisor, which its own supervisor then restarts.
+        Err(AdminError::Unavailable | AdminError::ShuttingDown | AdminError::Busy)
+            if matches!(supervisor.presence(), Availability::Up | Availability::Restarting) =>
+        {
+            return (KillOutcome::Restarting, None);
+        }
+        Err(_) => return (KillOutcome::Ended, None),
+    };
+
+    // A child is also down while its siblings stop for the restart, or while its supervisor does.
+    let is_given_up = matches!(child.last_exit.as_deref(), Some(ExitReason::Meltdown { .. }));
+    match child.state {
+        ChildState::Running if child.incarnation > killed => {
+            (KillOutcome::Restarted, Some(child.incarnation))
+        }
+        ChildState::Running | ChildState::Stopping if child.incarnation == killed => {
+            (KillOutcome::Stuck, None)
+        }
+        ChildState::Down if is_given_up => (KillOutcome::Ended, None),
+        _ => (KillOutcome::Restarting, None),
+    }
+}
+
 /// Stop an actor until a restart is requested. A temporary actor, and a child of a dynamic supervisor such as `workload`, is removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -257,8 +362,27 @@ pub(super) fn parse(text: &str) -> Result<Path, RequestFailure> {
     Path::parse(text).map_err(|error| RequestFailure::invalid(format!("path {text:?}: {error}")))
 }
 
-/// Returns the supervisor of an actor, and the actor's id.
+/// As [`position`], for a request that stops the actor and waits for that.
 fn child(node: &NodeContext, text: &str) -> Result<(SupervisorHandle, ChildId), RequestFailure> {
+    let child = position(node, text)?;
+    if serves_requests(text)? {
+        let reason = format!(
+            "{text} serves this request and cannot stop itself: restart the process, or use `macula kill`"
+        );
+        return Err(RequestFailure::invalid(reason));
+    }
+    Ok(child)
+}
+
+/// Returns true if the end of the actor at a path ends the admin socket or the admin endpoint.
+fn serves_requests(text: &str) -> Result<bool, RequestFailure> {
+    let path = parse(text)?;
+    let admin = parse(ADMIN_PATH)?;
+    Ok(path.contains(&admin) || admin.contains(&path))
+}
+
+/// Returns the supervisor of an actor, and the actor's id.
+fn position(node: &NodeContext, text: &str) -> Result<(SupervisorHandle, ChildId), RequestFailure> {
     let path = parse(text)?;
     let (parent, id) = text.rsplit_once('/').unwrap_or(("", text));
     let id = match ChildId::new(id) {
@@ -268,13 +392,6 @@ fn child(node: &NodeContext, text: &str) -> Result<(SupervisorHandle, ChildId), 
             return Err(RequestFailure::invalid(reason));
         }
     };
-
-    let admin = parse(ADMIN_PATH)?;
-    if path.contains(&admin) || admin.contains(&path) {
-        let reason =
-            format!("{text} serves this request and cannot stop itself: restart the process");
-        return Err(RequestFailure::invalid(reason));
-    }
 
     let parent = parse(parent)?;
     let supervisor = node.tree.get().and_then(|tree| tree.supervisor(&parent));

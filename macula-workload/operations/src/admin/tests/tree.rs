@@ -39,6 +39,32 @@ async fn restart_names_why_the_actor_does_not_run_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn kill_reports_what_the_supervisor_does() {
+    let node = Node::start().await.unwrap();
+    let job = |id| Worker::task(id, pending::<Result<(), String>>).unwrap();
+    let minute = std::time::Duration::from_secs(60);
+    node.spawn(job("once").restart(Restart::Temporary)).await.unwrap();
+    node.spawn(job("limited").intensity(0, minute)).await.unwrap();
+    node.spawn(job("delayed").backoff(Backoff::exponential(minute, minute))).await.unwrap();
+
+    let outcomes = [
+        ("platform/replicator/crdt", "restarted"),
+        ("infrastructure/pool", "restarted"),
+        ("workload/once", "ended"),
+        ("workload/limited", "ended"),
+        ("workload/delayed", "restarting"),
+        ("infrastructure/telemetry", "scheduled"),
+    ];
+    for (path, outcome) in outcomes {
+        let answer = ask(&node, "kill_actor", json!({ "path": path })).await.unwrap();
+        assert_eq!((&answer["outcome"], &answer["killed"]), (&json!(outcome), &json!(1)), "{path}");
+    }
+
+    let answer = ask(&node, "kill_actor", json!({ "path": "workload/delayed" })).await;
+    assert_fails(answer, ErrorCode::Invalid, "nothing was killed");
+}
+
+#[tokio::test(start_paused = true)]
 async fn drain_fails_during_the_start_and_when_it_is_cancelled() {
     let node = Node::start().await.unwrap();
     let starting = NodeContext { tree: Arc::default(), ..context_of(&node) };

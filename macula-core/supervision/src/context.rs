@@ -400,7 +400,10 @@ impl TreePosition {
 
     /// Reports the messages that were left at the end of the child, if there are any.
     pub(super) fn report_dead_letters(&self, count: u64) {
-        let Some((path, tree)) = self.with_tree().filter(|_| count > 0) else { return };
+        if count == 0 {
+            return;
+        }
+        let Some((path, tree)) = self.with_tree() else { return };
         tree.log_dead_letters(&path, count);
         tree.publish(
             path,

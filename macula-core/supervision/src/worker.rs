@@ -46,7 +46,7 @@ use variant::VariantNames;
 
 pub(crate) use activity::WorkerActivity;
 pub(crate) use actor::{ActorFailure, record_failure};
-pub(crate) use handle::with_timeout;
+pub(crate) use handle::with_deadline;
 pub use handle::{ActorCallError, Handle, HandleInternals, WorkerHandle, WorkerLifecycle};
 pub(crate) use own_stop::report_stopping;
 pub(crate) use owned::OwnedWork;

@@ -1,17 +1,19 @@
 //! Timers, futures and streams of an incarnation.
 
 use std::fmt::Debug;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use ractor::ActorCell;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
-use tracing::{Instrument as _, Span};
+use tracing::Instrument as _;
 
 use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::event::DeadLetterReason;
@@ -24,7 +26,7 @@ use crate::stop_signal::StopSignal;
 
 use super::handle::ActorHandle;
 use super::mailbox::OwnedTasks;
-use super::message::{ActorEnvelope, ActorMessage, MessageOrigin};
+use super::message::{ActorEnvelope, ActorMessage, MessageOrigin, SenderSpan};
 use super::record::{ActorRecord, wake_actor};
 use super::request::{ActorInterface, ActorRequest, without_caller};
 use super::responder::RemoteCallInfo;
@@ -76,7 +78,10 @@ use super::timers::{NamedTimers, TimerMessages};
 /// ```
 pub struct ActorContext<A: ActorInterface> {
     pub(super) record: Arc<ActorRecord<A::Message>>,
-    pub(super) state: Mutex<ContextState<A::Message>>,
+    /// Created at its first use, so that an actor without timers needs neither its memory nor its lock.
+    state: OnceLock<Box<Mutex<ContextState<A::Message>>>>,
+    /// True once the actor's code has asked for its stop.
+    wants_stop: AtomicBool,
     cell: ActorCell,
     pub(super) guard: Arc<ExitGuard>,
 }
@@ -86,8 +91,6 @@ pub(super) struct ContextState<M> {
     pub(super) timers: NamedTimers<M>,
     /// Call that the running handler serves, if it has come through the mesh.
     pub(super) remote_call: Option<RemoteCallInfo>,
-    /// True if the running code has asked for the stop of the actor.
-    pub(super) wants_stop: bool,
     /// True once the log has a line about an error that no caller has received.
     pub(super) has_logged_error: bool,
 }
@@ -98,13 +101,16 @@ impl<A: ActorInterface> ActorContext<A> {
         cell: ActorCell,
         guard: Arc<ExitGuard>,
     ) -> Self {
-        let state = ContextState {
+        Self { record, state: OnceLock::new(), wants_stop: AtomicBool::new(false), cell, guard }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, ContextState<A::Message>> {
+        let new = || ContextState {
             timers: NamedTimers::new(),
             remote_call: None,
-            wants_stop: false,
             has_logged_error: false,
         };
-        Self { record, state: Mutex::new(state), cell, guard }
+        self.state.get_or_init(|| Box::new(Mutex::new(new()))).lock()
     }
 
     /// Returns the handle to this actor, to pass it to others.
@@ -125,7 +131,7 @@ impl<A: ActorInterface> ActorContext<A> {
     /// A stop cuts a chain of such requests after 128 steps, and counts the last one as a dead letter.
     pub fn tell(&self, request: impl ActorRequest<A>) {
         let envelope =
-            ActorEnvelope::new(without_caller(request), MessageOrigin::Own, Span::current());
+            ActorEnvelope::new(without_caller(request), MessageOrigin::Own, SenderSpan::current());
         let state = self.record.lock();
         match state.mailbox.own_steps() {
             Some(steps) => self.record.push(state, ActorEnvelope { steps, ..envelope }),
@@ -157,19 +163,19 @@ impl<A: ActorInterface> ActorContext<A> {
     }
 
     fn set_timer(&self, name: &str, delay: Duration, messages: TimerMessages<A::Message>) {
-        self.state.lock().timers.set(name, deadline_after(TokioClock.now(), delay), messages);
+        self.state().timers.set(name, deadline_after(TokioClock.now(), delay), messages);
     }
 
     /// Cancels the timer with this name, if there is one. Its request is never handled, even if it is already queued.
     #[doc(alias = "cancel_timer")]
     pub fn forget(&self, name: &str) {
-        self.state.lock().timers.cancel(name);
+        self.state().timers.cancel(name);
     }
 
     /// Returns true if a timer with this name is set, and its request is still to be handled.
     #[must_use]
     pub fn has_reminder(&self, name: &str) -> bool {
-        self.state.lock().timers.contains(name)
+        self.state().timers.contains(name)
     }
 
     /// Runs a future beside the actor, and sends this incarnation the request that `request` makes of its output.
@@ -246,7 +252,7 @@ impl<A: ActorInterface> ActorContext<A> {
     ///
     /// The actor first handles its queued requests. Its supervisor restarts it only if it is permanent.
     pub fn stop(&self) {
-        self.state.lock().wants_stop = true;
+        self.wants_stop.store(true, Relaxed);
     }
 
     /// Returns the signal that tells this incarnation and its futures of a stop, so that they begin no further work.
@@ -255,9 +261,16 @@ impl<A: ActorInterface> ActorContext<A> {
         self.record.lock().mailbox.stop_signal()
     }
 
-    /// Begins the stop that the last method has asked for, if it has.
+    /// Returns the time at which the next timer is due.
+    #[inline]
+    pub(super) fn next_timer(&self) -> Option<Instant> {
+        self.state.get()?.lock().timers.next_due()
+    }
+
+    /// Begins the stop that a method has asked for, if one has.
+    #[inline]
     pub(super) fn begin_wanted_stop(&self) {
-        if std::mem::take(&mut self.state.lock().wants_stop) {
+        if self.wants_stop.load(Relaxed) {
             self.record.begin_own_stop(ExitReason::Normal, |_| true);
         }
     }
@@ -272,7 +285,7 @@ impl<A: ActorInterface> ActorContext<A> {
         let task = OwnedTask::begin(&self.record, |tasks| &mut tasks.pipes);
         let work = async move {
             let Some(message) = message.await else { return };
-            let envelope = ActorEnvelope::new(message, MessageOrigin::Own, Span::current());
+            let envelope = ActorEnvelope::new(message, MessageOrigin::Own, SenderSpan::current());
             task.record.push(task.record.lock(), ActorEnvelope { steps, ..envelope });
         };
         self.spawn_owned(work.in_current_span().boxed())
@@ -316,7 +329,7 @@ impl<M: ActorMessage> ItemReceiver<M> for OwnedTask<M> {
         let (receipt, handled) = oneshot::channel();
         self.record.push(
             self.record.lock(),
-            ActorEnvelope::new(message, MessageOrigin::Item(receipt), Span::none()),
+            ActorEnvelope::new(message, MessageOrigin::Item(receipt), SenderSpan::NONE),
         );
         handled
     }

@@ -117,7 +117,7 @@ pub fn note_outcome<A: ActorInterface, T, E>(
     method: &'static str,
 ) {
     let is_unheard = outcome.is_err() && responder.time().is_none();
-    if is_unheard && !std::mem::replace(&mut cx.state.lock().has_logged_error, true) {
+    if is_unheard && !std::mem::replace(&mut cx.state().has_logged_error, true) {
         let path = cx.guard.end.path();
         tracing::warn!(%path, method, "a request without a caller has returned an error; further ones of this incarnation are not logged");
     }

@@ -7,17 +7,18 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
+use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::exit::ExitReason;
 use crate::guard::ExitGuard;
 use crate::mailbox::{Mailbox, MailboxStats, SendError, SendTarget, send_waiting};
 use crate::path::Path;
 use crate::record::{Availability, ChildRecord as _};
-use crate::worker::{ActorCallError, WorkerHandle, WorkerLifecycle, with_timeout};
+use crate::worker::{ActorCallError, WorkerHandle, WorkerLifecycle, with_deadline};
 
 use super::message::ActorMessage;
 use super::record::ActorRecord;
 use super::request::{ActorInterface, ActorRequest, RequestSender, without_caller};
-use super::responder::Responder;
+use super::responder::{CallTime, Responder};
 
 /// Handle to an actor of this process, which stays valid across restarts. Clones are cheap.
 ///
@@ -203,14 +204,15 @@ impl<A: ActorInterface, R: ActorRequest<A>> ActorCall<A, R> {
             self.timeout.unwrap_or(mailbox.config.call_timeout)
         };
 
-        let (responder, outcome) = Responder::local(timeout);
+        let deadline = deadline_after(TokioClock.now(), timeout);
+        let (responder, outcome) = Responder::local(CallTime { timeout, deadline });
         let into_message = |(request, responder): (R, _)| request.into_message(responder);
         let target = RequestTarget { record, has_condition: R::HAS_CONDITION, into_message };
         let call = std::pin::pin!(async {
             send_waiting(target, (self.request, responder)).await?;
             outcome.await.unwrap_or(Err(ActorCallError::NoReply))
         });
-        with_timeout(timeout, call).await.unwrap_or(Err(ActorCallError::Timeout(timeout)))
+        with_deadline(deadline, call).await.unwrap_or(Err(ActorCallError::Timeout(timeout)))
     }
 }
 

@@ -2,14 +2,13 @@
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::task::Poll;
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use ractor::ActorProcessingErr;
 use tokio::task::coop::consume_budget;
 use tokio::time::Sleep;
-use tracing::Span;
 
 use crate::blocking::as_actor;
 use crate::clock::{Clock as _, TokioClock, deadline_after};
@@ -19,7 +18,7 @@ use crate::worker::ActorCallError;
 
 use super::context::ActorContext;
 use super::mailbox::{ActorMailbox, Envelopes, MailboxStep};
-use super::message::{ActorEnvelope, ActorMessage as _, MessageOrigin};
+use super::message::{ActorEnvelope, ActorMessage as _, MessageOrigin, SenderSpan};
 use super::request::ActorInterface;
 use super::responder::CallTime;
 
@@ -43,6 +42,24 @@ pub trait ActorBehavior: ActorInterface {
         &mut self,
         cx: &ActorContext<Self>,
     ) -> impl Future<Output = Result<(), ActorProcessingErr>> + Send;
+}
+
+enum IncarnationAction<M> {
+    Handle(M, RunningHandler),
+    /// Look at the mailbox again.
+    Continue,
+    /// Wait for a wake-up, or until a time.
+    Wait(Option<Instant>),
+    Stop(ExitReason),
+}
+
+/// Facts about a message that are needed while and after its method runs.
+struct RunningHandler {
+    origin: MessageOrigin,
+    span: SenderSpan,
+    /// Begin of the method, if a caller waits for it.
+    call_began: Option<Instant>,
+    is_remote: bool,
 }
 
 /// Fields drop in order. The context has the guard, so the incarnation ends after the state of the actor.
@@ -80,87 +97,99 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
 
         let reason = loop {
             consume_budget().await;
-            self.queue_due_timers();
-
-            let wake_at = match poll_fn(|task| Poll::Ready(self.cx.record.step(task.waker()))).await
-            {
-                MailboxStep::Handle(envelope) => {
-                    if let Some(envelope) = self.screen(envelope) {
-                        self.handle(envelope).await?;
-                    }
-                    self.resume_postponed();
-                    continue;
+            match poll_fn(|task| Poll::Ready(self.next_action(task.waker()))).await {
+                IncarnationAction::Handle(message, handler) => {
+                    run_code(&self.cx, &handler.span, pin!(self.actor.__handle(message, &self.cx)))
+                        .await?;
+                    self.end_handler(handler);
                 }
-                MailboxStep::Idle if self.stop_if_idle() => continue,
-                MailboxStep::Idle => self.next_alarm(),
-                MailboxStep::WaitUntil(deadline) => Some(deadline),
-                MailboxStep::Stop(reason) => break reason,
-                MailboxStep::Halt => None,
-            };
-            self.wait(wake_at).await;
+                IncarnationAction::Continue => {}
+                IncarnationAction::Wait(until) => self.wait(until).await,
+                IncarnationAction::Stop(reason) => break reason,
+            }
             self.resume_postponed();
         };
 
         self.log_unfinished_work();
         // Boxed, because each actor keeps memory for the largest of its futures.
         let code = Box::pin(self.actor.__stop(&self.cx));
-        run_code(&self.cx, &Span::none(), code).await?;
+        run_code(&self.cx, &SenderSpan::NONE, code).await?;
         Ok(reason)
     }
 
-    /// Returns the message if its method is to run now. Otherwise postpones or drops it.
-    fn screen(
-        &mut self,
-        mut envelope: ActorEnvelope<A::Message>,
-    ) -> Option<ActorEnvelope<A::Message>> {
+    #[inline]
+    fn next_action(&mut self, waker: &Waker) -> IncarnationAction<A::Message> {
+        self.queue_due_timers();
+        match self.cx.record.step(waker) {
+            MailboxStep::Handle(envelope) => self.screen(envelope),
+            MailboxStep::Idle if self.stop_if_idle() => IncarnationAction::Continue,
+            MailboxStep::Idle => IncarnationAction::Wait(self.next_alarm()),
+            MailboxStep::WaitUntil(deadline) => IncarnationAction::Wait(Some(deadline)),
+            MailboxStep::Stop(reason) => IncarnationAction::Stop(reason),
+            MailboxStep::Halt => IncarnationAction::Wait(None),
+        }
+    }
+
+    /// Begins the handler of a message, or else postpones or drops the message.
+    #[inline]
+    fn screen(&mut self, mut envelope: ActorEnvelope<A::Message>) -> IncarnationAction<A::Message> {
         if is_outdated_timer(&self.cx, &envelope) {
             drop_message(envelope);
-            return None;
+            return IncarnationAction::Continue;
         }
 
+        // Only a call needs the clock.
         let method = envelope.message.method();
         let responder = envelope.message.responder();
-        let is_behind = responder.time().is_some_and(|time| self.times.is_too_late(method, time));
-        if is_behind || responder.is_abandoned() {
+        let call = responder.time().map(|time| (time, TokioClock.now()));
+        if call.is_some_and(|(time, now)| {
+            responder.is_abandoned() || self.times.is_too_late(method, time, now)
+        }) {
             self.cx.record.discard(envelope.message, ActorCallError::Behind);
-            return None;
+            return IncarnationAction::Continue;
         }
 
         // The condition is code of the program, and may panic.
         self.method = Some(method);
         if self.actor.__is_ready(&envelope.message) {
-            return Some(envelope);
+            return self.begin_handler(envelope, call.map(|(_, now)| now));
         }
         self.method = None;
         self.cx.record.lock().mailbox.note_postponed(&envelope);
         self.postponed.push_back(envelope);
-        None
+        IncarnationAction::Continue
     }
 
-    async fn handle(
-        &mut self,
+    #[inline]
+    fn begin_handler(
+        &self,
         envelope: ActorEnvelope<A::Message>,
-    ) -> Result<(), ActorProcessingErr> {
+        call_began: Option<Instant>,
+    ) -> IncarnationAction<A::Message> {
         let ActorEnvelope { mut message, origin, span, .. } = envelope;
-        let method = message.method();
-        let responder = message.responder();
-        let began = responder.time().map(|_| TokioClock.now());
-        if began.is_some() {
-            self.cx.state.lock().remote_call = responder.remote_info();
+        let remote_call = message.responder().remote_info();
+        let is_remote = remote_call.is_some();
+        if is_remote {
+            self.cx.state().remote_call = remote_call;
         }
         if let MessageOrigin::Timer(number) = origin {
-            self.cx.state.lock().timers.begin_handler(number);
+            self.cx.state().timers.begin_handler(number);
         }
 
         self.cx.record.activity.count_message();
-        run_code(&self.cx, &span, pin!(self.actor.__handle(message, &self.cx))).await?;
-        self.method = None;
+        IncarnationAction::Handle(message, RunningHandler { origin, span, call_began, is_remote })
+    }
 
-        if let Some(began) = began {
+    #[inline]
+    fn end_handler(&mut self, handler: RunningHandler) {
+        if let Some((method, began)) = self.method.take().zip(handler.call_began) {
             self.times.note(method, TokioClock.now().saturating_duration_since(began));
-            self.cx.state.lock().remote_call = None;
         }
-        match origin {
+        if handler.is_remote {
+            self.cx.state().remote_call = None;
+        }
+
+        match handler.origin {
             MessageOrigin::Handle => self.restart_idle_time(),
             MessageOrigin::Own => {}
             MessageOrigin::Item(receipt) => {
@@ -169,11 +198,10 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
                 self.restart_idle_time();
             }
             MessageOrigin::Timer(number) => {
-                self.cx.state.lock().timers.end_handler(number, TokioClock.now())
+                self.cx.state().timers.end_handler(number, TokioClock.now())
             }
         }
         self.cx.begin_wanted_stop();
-        Ok(())
     }
 
     /// Makes the oldest postponed message that need wait no longer the next one.
@@ -181,6 +209,10 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
     /// That includes a message which [`screen`](Self::screen) will drop.
     #[inline]
     fn resume_postponed(&mut self) {
+        if self.postponed.is_empty() {
+            return;
+        }
+
         let Self { actor, postponed, method, cx, .. } = self;
         let position = postponed.iter_mut().position(|envelope| {
             *method = Some(envelope.message.method());
@@ -197,18 +229,18 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
 
     #[inline]
     fn queue_due_timers(&self) {
-        let mut state = self.cx.state.lock();
-        if state.timers.next_due().is_none() {
+        if self.cx.next_timer().is_none() {
             return;
         }
 
         let now = TokioClock.now();
+        let mut state = self.cx.state();
         while let Some((number, message)) = state.timers.pop_due(now) {
             let record = self.cx.record.lock();
             if record.mailbox.is_running() {
                 self.cx.record.push(
                     record,
-                    ActorEnvelope::new(message, MessageOrigin::Timer(number), Span::none()),
+                    ActorEnvelope::new(message, MessageOrigin::Timer(number), SenderSpan::NONE),
                 );
             }
         }
@@ -234,7 +266,7 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
     }
 
     fn next_alarm(&self) -> Option<Instant> {
-        self.cx.state.lock().timers.next_due().into_iter().chain(self.idle_at).min()
+        self.cx.next_timer().into_iter().chain(self.idle_at).min()
     }
 
     /// Waits until the task is woken for any reason, or until a time.
@@ -277,13 +309,13 @@ fn is_outdated_timer<A: ActorInterface>(
     cx: &ActorContext<A>,
     envelope: &ActorEnvelope<A::Message>,
 ) -> bool {
-    matches!(envelope.origin, MessageOrigin::Timer(number) if !cx.state.lock().timers.is_current(number))
+    matches!(envelope.origin, MessageOrigin::Timer(number) if !cx.state().timers.is_current(number))
 }
 
 /// Runs code of the actor in a span, so that the checks for liveness and for blocked threads see it.
 pub(super) fn run_code<A: ActorInterface, F: Future + Unpin>(
     cx: &ActorContext<A>,
-    span: &Span,
+    span: &SenderSpan,
     code: F,
 ) -> impl Future<Output = F::Output> {
     let activity = &cx.record.activity;
@@ -322,8 +354,8 @@ impl MethodTimes {
     /// Skipping only the calls whose callers have gone is not enough. An overloaded actor would then always begin the call
     /// that is about to time out, and so answer none. A call that has waited for less than half of its time always runs,
     /// so one slow call cannot keep later ones out.
-    fn is_too_late(&self, method: &'static str, call: CallTime) -> bool {
-        let left = call.deadline.saturating_duration_since(TokioClock.now());
+    fn is_too_late(&self, method: &'static str, call: CallTime, now: Instant) -> bool {
+        let left = call.deadline.saturating_duration_since(now);
         let expected = || {
             self.0
                 .iter()

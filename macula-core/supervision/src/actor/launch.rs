@@ -10,7 +10,6 @@ use std::sync::Arc;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tracing::Span;
 
 use crate::child::{
     ChildSpec, ChildSpecInternals as _, NameRegistration, StartChild, StartFuture, StartRequest,
@@ -28,6 +27,7 @@ use crate::worker::{ActorFailure, Supervisable, WorkerSettings, record_failure, 
 use super::context::ActorContext;
 use super::handle::ActorHandle;
 use super::incarnation::{ActorBehavior, RunningIncarnation, run_code};
+use super::message::SenderSpan;
 use super::record::ActorRecord;
 use super::request::ActorInterface;
 
@@ -107,11 +107,13 @@ impl<A: ActorBehavior> StartChild for ActorLaunch<A> {
             guard: Arc::clone(&guard),
             incarnation,
         };
-        let spawn = Actor::spawn(None, IncarnationHost(PhantomData), arguments)
-            .map_ok(|(actor, _task)| actor.get_cell());
-        Box::pin(
-            spawn_guarded(spawn, guard, cancel).map_ok(|child| child.map(|child| (child, None))),
-        )
+        Box::pin(async move {
+            let spawn = pin!(Actor::spawn(None, IncarnationHost(PhantomData), arguments));
+            let child =
+                spawn_guarded(spawn.map_ok(|(actor, _task)| actor.get_cell()), guard, cancel)
+                    .await?;
+            Ok(child.map(|child| (child, None)))
+        })
     }
 
     fn record(&self) -> Arc<dyn ChildRecord> {
@@ -159,7 +161,7 @@ impl<A: ActorBehavior> PlainActor for IncarnationHost<A> {
         let cx = ActorContext::new(record, myself.get_cell(), guard);
 
         let created =
-            watched(run_code(&cx, &Span::none(), pin!(async { create(&cx).await }))).await;
+            watched(run_code(&cx, &SenderSpan::NONE, pin!(async { create(&cx).await }))).await;
         let actor = failure_of(created).map_err(|failure| record_failure(&cx.guard, failure))?;
 
         cx.guard.end.mark_started();

@@ -26,17 +26,35 @@ pub(super) enum MessageOrigin {
     Timer(u64),
 }
 
+/// Span in which a handler runs. Boxed, because a span would be the largest part of most messages, even if it is absent.
+pub(super) struct SenderSpan(Option<Box<Span>>);
+
+impl SenderSpan {
+    pub(super) const NONE: Self = Self(None);
+
+    #[inline]
+    pub(super) fn current() -> Self {
+        let span = Span::current();
+        Self((!span.is_none()).then(|| Box::new(span)))
+    }
+
+    #[inline]
+    pub(super) fn in_scope<T>(&self, code: impl FnOnce() -> T) -> T {
+        let _entered = self.0.as_deref().map(Span::enter);
+        code()
+    }
+}
+
 pub(super) struct ActorEnvelope<M> {
     pub(super) message: M,
     pub(super) origin: MessageOrigin,
-    /// Span of the sender, in which the handler runs.
-    pub(super) span: Span,
+    pub(super) span: SenderSpan,
     /// Number of the actor's own messages that have led to this one since the begin of a stop.
     pub(super) steps: u32,
 }
 
 impl<M> ActorEnvelope<M> {
-    pub(super) const fn new(message: M, origin: MessageOrigin, span: Span) -> Self {
+    pub(super) const fn new(message: M, origin: MessageOrigin, span: SenderSpan) -> Self {
         Self { message, origin, span, steps: 0 }
     }
 

@@ -11,7 +11,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tracing::Span;
 
 use crate::context::TreePosition;
 use crate::event::DeadLetterReason;
@@ -24,7 +23,7 @@ use crate::record::{
 use crate::worker::{ActorCallError, WorkerActivity, WorkerLifecycle, report_stopping};
 
 use super::mailbox::{ActorMailbox, Envelopes, MailboxStep, MessageAdmission, count_dead_letters};
-use super::message::{ActorEnvelope, ActorMessage, MessageOrigin};
+use super::message::{ActorEnvelope, ActorMessage, MessageOrigin, SenderSpan};
 
 /// Means to start an actor on demand.
 pub(super) trait DemandStarter: Send + Sync {
@@ -107,7 +106,7 @@ impl<M: ActorMessage> ActorRecord<M> {
         has_condition: bool,
         into_message: impl FnOnce(R) -> M,
     ) -> Result<(), SendError<R>> {
-        let span = Span::current();
+        let span = SenderSpan::current();
         let mut state = self.lock();
         let admission = state.mailbox.admission(has_condition);
 
@@ -307,8 +306,6 @@ impl<M: ActorMessage> ActorRecord<M> {
         if let Some(failed) = state.open_incarnation.zip(method) {
             state.failed_method = Some(failed);
         }
-        drop(state);
-        self.change.notify_waiters();
     }
 
     /// Tells the callers that wait for the start of an actor on demand that it has failed.

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::worker::ActorCallError;
 
 /// Means to reply to a request after its method has returned.
@@ -68,9 +67,8 @@ impl<T> Responder<T> {
 
 impl<T: Send + 'static> Responder<T> {
     /// Returns the responder for a caller in this process, and the receiver of the outcome.
-    pub(super) fn local(timeout: Duration) -> (Self, oneshot::Receiver<Result<T, ActorCallError>>) {
+    pub(super) fn local(time: CallTime) -> (Self, oneshot::Receiver<Result<T, ActorCallError>>) {
         let (sender, outcome) = oneshot::channel();
-        let time = CallTime { timeout, deadline: deadline_after(TokioClock.now(), timeout) };
         (Self::new(LocalCaller { sender, time }), outcome)
     }
 }

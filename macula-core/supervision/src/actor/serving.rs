@@ -101,5 +101,5 @@ pub fn try_call<A: ActorInterface, R: ActorRequest<A>, C: ReplyChannel<R::Reply>
 /// Returns the information about the call that the running method serves, if that has come through the mesh.
 #[must_use]
 pub fn remote_call<A: ActorInterface, T: Any + Clone>(cx: &ActorContext<A>) -> Option<T> {
-    cx.state.lock().remote_call.as_ref()?.downcast_ref().cloned()
+    cx.state().remote_call.as_ref()?.downcast_ref().cloned()
 }

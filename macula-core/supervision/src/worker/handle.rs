@@ -2,12 +2,12 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use ractor::{ActorRef, RpcReplyPort, SpawnErr};
 
-use crate::clock::{Clock as _, TokioClock};
+use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::event::DeadLetterReason;
 use crate::exit::ExitReason;
 use crate::guard::ExitGuard;
@@ -192,7 +192,9 @@ impl<M: ractor::Message> Handle<M> {
             self.send(message).await?;
             response.await.map_err(|_closed| ActorCallError::NoReply)
         };
-        with_timeout(timeout, call).await.unwrap_or(Err(ActorCallError::Timeout(timeout)))
+        with_deadline(deadline_after(TokioClock.now(), timeout), call)
+            .await
+            .unwrap_or(Err(ActorCallError::Timeout(timeout)))
     }
 
     /// Returns a handle whose calls have another time limit than that of the [`Mailbox`].
@@ -380,12 +382,11 @@ impl<M: ractor::Message> SendTarget<M> for RoutedSend<'_, M> {
     }
 }
 
-/// Runs a future with a time limit. Returns `None` if the future is not ready in time.
+/// Runs a future until a deadline. Returns `None` if the future is not ready in time.
 ///
 /// A timer is a large part of the cost of a call to an idle actor. So the actor runs first, and the
 /// timer is set only if the future still waits.
-pub(crate) async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
-    let begin = TokioClock.now();
+pub(crate) async fn with_deadline<F: Future>(deadline: Instant, future: F) -> Option<F::Output> {
     tokio::pin!(future);
     tokio::select! {
         biased;
@@ -393,8 +394,7 @@ pub(crate) async fn with_timeout<F: Future>(limit: Duration, future: F) -> Optio
         () = tokio::task::yield_now() => {}
     }
 
-    let rest = limit.saturating_sub(TokioClock.now().saturating_duration_since(begin));
-    tokio::time::timeout(rest, future).await.ok()
+    tokio::time::timeout_at(deadline.into(), future).await.ok()
 }
 
 impl<M> Handle<M> {

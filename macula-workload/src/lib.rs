@@ -69,76 +69,68 @@
 //!
 //! # Actors
 //!
-//! An actor owns a state and handles one message at a time. Actors are those of [`ractor`], which this crate re-exports.
-//! [`Node::spawn`] puts one under supervision: after an error or a panic, the actor starts again with a new state. Its
-//! [`Handle`](supervision::Handle) stays valid, so callers never look it up again.
+//! An [actor](mod@actor) is a struct whose methods run one at a time. [`Node::spawn`] puts one under supervision: after a
+//! failure or a panic, the actor starts again with a new state. Its [`ActorHandle`](actor::ActorHandle) stays valid, so
+//! callers never look it up again. A [`Worker`](supervision::Worker) also runs actors that are written for [`ractor`].
 //!
 //! ```
-//! use macula_workload::Result;
 //! use macula_workload::prelude::*;
-//! use ractor::{ActorProcessingErr, ActorRef};
+//! use macula_workload::{Result, actor};
 //!
-//! struct Counter;
+//! #[derive(Default)]
+//! struct Counter {
+//!     total: u64,
+//! }
 //!
-//! #[ractor::actor(message = enum Msg, state = u64, crate_path = ractor)]
+//! #[actor]
 //! impl Counter {
-//!     async fn pre_start(&self, _: ActorRef<Msg>, _: ()) -> Result<u64, ActorProcessingErr> {
-//!         Ok(0)
-//!     }
-//!
-//!     #[ractor::message(Add(amount))]
-//!     fn add(&self, amount: u64, total: &mut u64) {
-//!         *total += amount;
-//!     }
-//!
-//!     #[ractor::rpc(Total(reply))]
-//!     fn total(&self, total: &u64) -> u64 {
-//!         *total
+//!     async fn add(&mut self, amount: u64) -> u64 {
+//!         self.total += amount;
+//!         self.total
 //!     }
 //! }
 //!
 //! async fn count(node: &Node) -> Result<u64> {
-//!     let counter = node.spawn(Worker::new("counter", || (Counter, ()))?).await?;
-//!     counter.cast(Msg::Add(2))?; // does not wait
-//!     Ok(counter.call(Msg::Total).await?) // waits for the reply
+//!     let counter = node.spawn(Counter::worker("counter")?).await?;
+//!     counter.add(2).cast()?; // does not wait
+//!     Ok(counter.add(3).await?) // waits for the reply
 //! }
 //! ```
 //!
 //! ## Requests and subscriptions in an actor
 //!
-//! An actor handles no other message while its handler awaits. To stay responsive, let results arrive as messages:
-//! [`pipe`](supervision::ActorRefExt::pipe) delivers the output of a future, and
-//! [`forward`](supervision::ActorRefExt::forward) each item of a stream. This actor asks the node for a
-//! [replicated value](registers), and follows its changes:
+//! An actor handles no other request while its method awaits. To stay responsive, let results arrive as requests:
+//! [`pipe`](actor::ActorContext::pipe) delivers the output of a future, and [`forward`](actor::ActorContext::forward) each
+//! item of a stream. This actor asks the node for a [replicated value](registers), and follows its changes:
 //!
 //! ```
 //! use macula_workload::prelude::*;
 //! use macula_workload::registers::{self, RegisterChangeEvent};
-//! use ractor::{ActorProcessingErr, ActorRef};
+//! use macula_workload::{Result, actor};
 //!
 //! struct Banner;
 //!
-//! #[ractor::actor(message = enum Msg, arguments = Node, crate_path = ractor)]
+//! #[actor]
 //! impl Banner {
-//!     async fn pre_start(&self, me: ActorRef<Msg>, node: Node) -> Result<(), ActorProcessingErr> {
-//!         me.forward(node.registers().subscribe("motd").await?.into_stream(), Msg::Changed);
-//!         me.pipe(async move { node.registers().get("motd").await }, Msg::Loaded);
-//!         Ok(())
+//!     #[start]
+//!     async fn follow(node: Node, cx: &ActorContext<Self>) -> Result<Self> {
+//!         let changes = node.registers().subscribe("motd").await?.into_stream();
+//!         cx.forward(changes, |event| BannerChanged { event });
+//!         cx.pipe(async move { node.registers().get("motd").await }, |motd| BannerLoaded { motd });
+//!         Ok(Self)
 //!     }
 //!
-//!     #[ractor::message(Loaded(motd))]
-//!     fn loaded(&self, motd: Result<Option<String>, registers::Error>) {
+//!     async fn loaded(&self, motd: Result<Option<String>, registers::Error>) {
 //!         println!("the message of the day is {motd:?}");
 //!     }
 //!
-//!     #[ractor::message(Changed(event))]
-//!     fn changed(&self, event: RegisterChangeEvent) {
+//!     async fn changed(&self, event: RegisterChangeEvent) {
 //!         println!("changed: {:?}", event.change);
 //!     }
 //! }
 //!
-//! async fn start(node: &Node) -> macula_workload::Result<()> {
-//!     node.spawn(Worker::new("banner", with_state(node, |node| (Banner, node)))?).await?;
+//! async fn start(node: &Node) -> Result<()> {
+//!     node.spawn(Banner::worker("banner", node.clone())?).await?;
 //!     Ok(())
 //! }
 //! ```

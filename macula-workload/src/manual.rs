@@ -40,10 +40,12 @@ pages! {
     RecipeDeleteUser "../../docs/recipe-delete-user.md"
     RecipeDevice "../../docs/recipe-device.md"
     RecipePayment "../../docs/recipe-payment.md"
+    RecipePipeline "../../docs/recipe-pipeline.md"
     RecipeRateLimit "../../docs/recipe-rate-limit.md"
     RecipeSql "../../docs/recipe-sql.md"
     ReplicatedData "../../docs/replicated-data.md"
     Supervision "../../docs/supervision.md"
     Tasks "../../docs/tasks.md"
+    Testing "../../docs/testing.md"
     Why "../../docs/why.md"
 }

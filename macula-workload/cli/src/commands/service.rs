@@ -9,16 +9,16 @@ use super::{CommandFailure, argument, print_json};
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ServiceCommand {
-    /// Send a request to a service on any node, and print the reply as JSON.
-    #[command(after_help = "Example:\n  macula service call lobby join '{\"player\": \"ada\"}'")]
+    /// Send a request to a served actor on any node, and print the reply as JSON.
+    #[command(after_help = "Example:\n  macula service call lobby Join '{\"player\": \"ada\"}'")]
     Call {
-        /// Name of the service, as in `node.service("lobby")`.
+        /// Name under which the actor is served, as in `node.actor::<Lobby>("lobby")`.
         #[arg(value_name = "SERVICE")]
         service: String,
-        /// Name of the request: the constant `NAME` of its type.
+        /// Name of the request: the method in upper camel case, or the `NAME` of a `ServiceRequest`.
         #[arg(value_name = "REQUEST")]
         request: String,
-        /// The request, as JSON. `-` reads standard input, and `@FILE` a file. A unit struct needs none [default: null].
+        /// The request, as JSON. `-` reads standard input, and `@FILE` a file. A request without parameters needs none [default: null].
         #[arg(value_name = "JSON", allow_negative_numbers = true)]
         body: Option<String>,
         /// Time limit of the call: at most 50s.

@@ -311,9 +311,11 @@ impl ActorBlock<'_> {
         let note = segment_named(reply, "Result").map(
             |_| quote_spanned!(span=> __generated::note_outcome(&reply, &_responder, _cx, #name);),
         );
+        let take_over =
+            quote_spanned!(span=> let _responder = __generated::take_over(_responder, _cx););
         let body = match (replies_later, request.is_fallible) {
-            (true, true) => quote_spanned!(span=> __generated::or_failure(#call)?;),
-            (true, false) => quote_spanned!(span=> #call;),
+            (true, true) => quote_spanned!(span=> #take_over __generated::or_failure(#call)?;),
+            (true, false) => quote_spanned!(span=> #take_over #call;),
             (false, true) => quote_spanned! {span=>
                 let mut _responder = _responder;
                 let reply = __generated::or_fail_call(#call, &mut _responder)?;
@@ -386,7 +388,10 @@ fn guard_function(variant: &Ident, request: &RequestMethod) -> Option<TokenStrea
     let parameters =
         request.fields.iter().enumerate().map(|(index, RequestField { parameter, .. })| {
             let field = field_of(request, &quote!(_request), index);
-            quote!(let #parameter = &#field; let _ = #parameter;)
+            // Lints report an unused name, and the use of one that begins with an underscore.
+            let usage =
+                (!parameter.to_string().starts_with('_')).then(|| quote!(let _ = #parameter;));
+            quote!(let #parameter = &#field; #usage)
         });
 
     Some(quote! {

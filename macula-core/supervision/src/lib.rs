@@ -171,6 +171,7 @@
 // Design decisions: `docs/design.md#supervision`, `docs/design.md#crates-configuration-and-clocks`.
 
 pub mod actor;
+mod availability;
 pub mod backoff;
 mod blocking;
 mod child;

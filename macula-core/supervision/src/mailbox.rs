@@ -9,7 +9,7 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::record::Availability;
+use super::availability::Availability;
 
 /// Policy for further messages to a full mailbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -117,7 +117,7 @@ pub(super) trait SendTarget<M> {
     fn wait_capacity(&self) -> impl Future<Output = ()> + Send;
 
     /// Waits until the actor runs, or will not run.
-    fn wait_started(&self) -> impl Future<Output = Option<u64>> + Send;
+    fn wait_started(&self) -> impl Future<Output = ()> + Send;
 }
 
 /// Sends a message, and waits as the mailbox is configured. One time limit covers all restarts meanwhile.
@@ -143,7 +143,7 @@ pub(super) async fn send_waiting<M>(
             } if !bound.is_zero() => {
                 tokio::select! {
                     biased;
-                    _ = target.wait_started() => {}
+                    () = target.wait_started() => {}
                     () = &mut timeout => return Err(error),
                 }
             }

@@ -20,7 +20,7 @@ const DRAIN_SILENCE: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ItemsAtStop {
     None,
-    /// Those that need no wait, up to [`READY_ITEMS_MAX`].
+    /// Items that need no wait, up to [`READY_ITEMS_MAX`].
     Ready,
     /// All, until the source ends or is silent for [`DRAIN_SILENCE`].
     All,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::network::BoxedFuture;
 use macula_core::stopping::noticing_drain;
-use macula_core::supervision::{Backoff, WorkerHandle, catch_panic};
+use macula_core::supervision::{Backoff, Handle, WorkerHandle, catch_panic, ractor};
 use macula_core::{threads, wire};
 use macula_platform_entity::{EntityAddress, Error};
 
@@ -27,7 +27,7 @@ pub(crate) type JobHandlerFn = Arc<
 
 /// Queue of the jobs `J`, for `Node::spawn_queue`.
 ///
-/// The handler, `while_ready`, `concurrency_max`, `timeout` and `lease` are for this node. The other options are for the cluster. Each of
+/// The handler, `while_running`, `concurrency_max`, `timeout` and `lease` are for this node. The other options are for the cluster. Each of
 /// them stays until a node sets or [unsets](Self::unset) it. If running nodes differ in one, that of the last start holds.
 ///
 #[cfg_attr(not(doctest), doc = include_str!("../doc/queue.md"))]
@@ -151,9 +151,14 @@ impl<J: Job> Queue<J> {
     ///
     /// Meanwhile jobs go to other nodes or wait, and use no attempts. Running jobs and schedules go on. After several calls, all
     /// these actors have to run.
-    pub fn while_ready(mut self, actor: &impl WorkerHandle) -> Self {
+    pub fn while_running(mut self, actor: &impl WorkerHandle) -> Self {
         self.0.dependencies.push(dependency::on(actor.lifecycle()));
         self
+    }
+
+    /// As [`while_running`](Self::while_running), only for an actor that is written for ractor.
+    pub fn while_ready<M: ractor::Message>(self, actor: &Handle<M>) -> Self {
+        self.while_running(actor)
     }
 
     /// Sets the number of jobs that this node runs at the same time, from 1 to 4,096. The default is 16.

@@ -13,7 +13,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::reload::ConfigReader;
 use super::runtime::{NodeRuntime, RuntimeLease, can_isolate};
-use super::signals::{self, SignalHandler, StopSignal, UnattendedStop};
+use super::signals::{self, SignalHandler, TerminationSignal, UnattendedStop};
 use super::{
     Builder, CancelDrainError, DrainSignal, Drained, Error, Node, RunError, RunningNode, StopError,
 };
@@ -397,11 +397,11 @@ impl Node {
         }
     }
 
-    async fn drain_and_stop(&self, signal: StopSignal) -> Result<(), RunError> {
+    async fn drain_and_stop(&self, signal: TerminationSignal) -> Result<(), RunError> {
         tracing::info!(signal = signal.name(), "shutting down");
         let timeout = match signal {
-            StopSignal::Terminate => self.0.config.node.drain,
-            StopSignal::Interrupt => self.0.config.node.drain.min(INTERRUPT_DRAIN_TIMEOUT),
+            TerminationSignal::Terminate => self.0.config.node.drain,
+            TerminationSignal::Interrupt => self.0.config.node.drain.min(INTERRUPT_DRAIN_TIMEOUT),
         };
 
         // This hold covers the moment between those of the drain and of the shutdown.

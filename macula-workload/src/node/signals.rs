@@ -33,12 +33,12 @@ static IS_LISTENING: Mutex<bool> = Mutex::new(false);
 
 /// Signal that stops a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StopSignal {
+pub(super) enum TerminationSignal {
     Terminate,
     Interrupt,
 }
 
-impl StopSignal {
+impl TerminationSignal {
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Terminate => "SIGTERM",
@@ -60,9 +60,9 @@ struct SignalState {
     /// Number of SIGHUPs so far.
     hangups: u64,
     /// Stop signal that has not been handled to its end.
-    first: Option<StopSignal>,
+    first: Option<TerminationSignal>,
     /// Stop signal that followed it.
-    second: Option<StopSignal>,
+    second: Option<TerminationSignal>,
     /// Number of [`SignalHandler`]s.
     handlers: usize,
     /// Number of [`UnattendedStop`]s.
@@ -135,7 +135,7 @@ pub(super) fn allow_for_stop(limit: Duration) {
 }
 
 /// Waits for a stop signal, and leaves it pending.
-pub(super) async fn stop_requested() -> StopSignal {
+pub(super) async fn stop_requested() -> TerminationSignal {
     wait_for(|state| state.first).await
 }
 
@@ -166,13 +166,13 @@ impl SignalHandler {
         Self { has_received: false }
     }
 
-    pub(super) async fn first(&mut self) -> StopSignal {
+    pub(super) async fn first(&mut self) -> TerminationSignal {
         let signal = stop_requested().await;
         self.has_received = true;
         signal
     }
 
-    pub(super) async fn second(&self) -> StopSignal {
+    pub(super) async fn second(&self) -> TerminationSignal {
         wait_for(|state| state.second).await
     }
 }
@@ -200,7 +200,7 @@ impl UnattendedStop {
     }
 
     /// Waits for a stop signal that the program has not handled in time.
-    pub(super) async fn due(&self) -> StopSignal {
+    pub(super) async fn due(&self) -> TerminationSignal {
         wait_for(|state| if state.is_overdue { state.first } else { None }).await
     }
 }
@@ -215,18 +215,18 @@ struct SignalReceivers(Signals);
 
 impl SignalReceivers {
     /// Waits for a stop signal, and counts SIGHUPs meanwhile.
-    async fn next_stop(&mut self) -> StopSignal {
+    async fn next_stop(&mut self) -> TerminationSignal {
         loop {
             match self.0.next().await {
-                ProcessSignal::Terminate => return StopSignal::Terminate,
-                ProcessSignal::Interrupt => return StopSignal::Interrupt,
+                ProcessSignal::Terminate => return TerminationSignal::Terminate,
+                ProcessSignal::Interrupt => return TerminationSignal::Interrupt,
                 ProcessSignal::Hangup => STATE.send_modify(|state| state.hangups += 1),
             }
         }
     }
 
     /// Waits for a stop signal that is no immediate repetition of `first`.
-    async fn next_stop_after(&mut self, first: StopSignal) -> StopSignal {
+    async fn next_stop_after(&mut self, first: TerminationSignal) -> TerminationSignal {
         let repeats_until = TokioClock.now() + REPEAT_INTERVAL;
         loop {
             let signal = self.next_stop().await;
@@ -261,7 +261,7 @@ impl SignalReceivers {
 }
 
 /// Returns after the nodes have stopped, if the program creates no handler in time. Otherwise never returns.
-async fn stop_unattended_nodes(signal: StopSignal) {
+async fn stop_unattended_nodes(signal: TerminationSignal) {
     let grace = wait_for(|state| state.grace).await;
     if timeout(grace, wait_for(|state| (state.handlers > 0).then_some(()))).await.is_ok() {
         return pending().await;
@@ -276,12 +276,13 @@ async fn stop_unattended_nodes(signal: StopSignal) {
 
 #[cfg(test)]
 mod tests {
-    use super::StopSignal;
+    use super::TerminationSignal;
 
     #[test]
     fn exit_code_of_a_signal_is_that_of_a_shell() {
         assert_eq!(
-            [StopSignal::Interrupt, StopSignal::Terminate].map(StopSignal::exit_code),
+            [TerminationSignal::Interrupt, TerminationSignal::Terminate]
+                .map(TerminationSignal::exit_code),
             [130, 143]
         );
     }

@@ -22,10 +22,10 @@ const SINGLE_SUBSYSTEMS: [&str; 9] = [
 ];
 
 /// Names that a type of each subsystem may have.
-const SHARED_NAMES: [&str; 21] = [
+const SHARED_NAMES: [&str; 22] = [
     "Action", "Args", "Builder", "Client", "Command", "Config", "Effects", "Error", "Event",
-    "Inner", "Input", "Limits", "Message", "Options", "Output", "Request", "Response", "Shared",
-    "State", "Stats", "Timer",
+    "Inner", "Input", "Limits", "Message", "Options", "Output", "Request", "Response", "Result",
+    "Shared", "State", "Stats", "Timer",
 ];
 
 /// Words that do not name a subject. No doc comment begins with one.

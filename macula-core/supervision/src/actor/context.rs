@@ -26,10 +26,10 @@ use crate::stop_signal::StopSignal;
 
 use super::handle::ActorHandle;
 use super::mailbox::OwnedTasks;
-use super::message::{ActorEnvelope, ActorMessage, MessageOrigin, SenderSpan};
+use super::message::{ActorEnvelope, ActorMessage, EnvelopeOrigin, SenderSpan};
 use super::record::{ActorRecord, wake_actor};
 use super::request::{ActorInterface, ActorRequest, without_caller};
-use super::responder::RemoteCallInfo;
+use super::responder::{OwedReply, RemoteCallInfo, Responder};
 use super::timers::{NamedTimers, TimerMessages};
 
 /// Access of a method to its own incarnation. Give the method a parameter of the type `&ActorContext<Self>`.
@@ -93,6 +93,10 @@ pub(super) struct ContextState<M> {
     pub(super) remote_call: Option<RemoteCallInfo>,
     /// True once the log has a line about an error that no caller has received.
     pub(super) has_logged_error: bool,
+    /// Results of the futures and requests that the stop method begins, while that runs. The mailbox is closed then.
+    pub(super) last_work: Option<Vec<oneshot::Receiver<M>>>,
+    /// Replies that the methods of an actor with an idle timeout have taken over.
+    late_replies: Vec<OwedReply>,
 }
 
 impl<A: ActorInterface> ActorContext<A> {
@@ -109,6 +113,8 @@ impl<A: ActorInterface> ActorContext<A> {
             timers: NamedTimers::new(),
             remote_call: None,
             has_logged_error: false,
+            last_work: None,
+            late_replies: Vec::new(),
         };
         self.state.get_or_init(|| Box::new(Mutex::new(new()))).lock()
     }
@@ -131,13 +137,15 @@ impl<A: ActorInterface> ActorContext<A> {
     /// A stop cuts a chain of such requests after 128 steps, and counts the last one as a dead letter.
     pub fn tell(&self, request: impl ActorRequest<A>) {
         let envelope =
-            ActorEnvelope::new(without_caller(request), MessageOrigin::Own, SenderSpan::current());
+            ActorEnvelope::new(without_caller(request), EnvelopeOrigin::Own, SenderSpan::current());
         let state = self.record.lock();
         match state.mailbox.own_steps() {
             Some(steps) => self.record.push(state, ActorEnvelope { steps, ..envelope }),
             None => {
                 drop(state);
-                self.record.count_dead_letter(DeadLetterReason::Ended);
+                if let Some(result) = self.begin_last_work() {
+                    result.send(envelope.message).ok();
+                }
             }
         }
     }
@@ -278,17 +286,61 @@ impl<A: ActorInterface> ActorContext<A> {
     fn begin_pipe(&self, message: BoxFuture<'static, Option<A::Message>>) -> AbortHandle {
         let steps = self.record.lock().mailbox.pipe_steps();
         let Some(steps) = steps else {
-            self.record.count_dead_letter(DeadLetterReason::Ended);
-            return self.spawn_owned(Box::pin(async {}));
+            return self.begin_last_pipe(message);
         };
 
         let task = OwnedTask::begin(&self.record, |tasks| &mut tasks.pipes);
         let work = async move {
             let Some(message) = message.await else { return };
-            let envelope = ActorEnvelope::new(message, MessageOrigin::Own, SenderSpan::current());
+            let envelope = ActorEnvelope::new(message, EnvelopeOrigin::Own, SenderSpan::current());
             task.record.push(task.record.lock(), ActorEnvelope { steps, ..envelope });
         };
         self.spawn_owned(work.in_current_span().boxed())
+    }
+
+    fn begin_last_pipe(&self, message: BoxFuture<'static, Option<A::Message>>) -> AbortHandle {
+        let Some(result) = self.begin_last_work() else {
+            return self.spawn_owned(Box::pin(async {}));
+        };
+        let work = async move {
+            if let Some(message) = message.await {
+                result.send(message).ok();
+            }
+        };
+        self.spawn_owned(work.in_current_span().boxed())
+    }
+
+    /// Returns the channel for the result of work that the mailbox does not take, if that is work of the stop method.
+    /// Other work is counted as a dead letter.
+    fn begin_last_work(&self) -> Option<oneshot::Sender<A::Message>> {
+        let (sender, result) = oneshot::channel();
+        let is_accepted = self.state().last_work.as_mut().map(|work| work.push(result)).is_some();
+        if !is_accepted {
+            self.record.count_dead_letter(DeadLetterReason::Ended);
+        }
+        is_accepted.then_some(sender)
+    }
+
+    /// Notes that a method takes a responder over, so that the actor is not idle while its caller waits.
+    pub(super) fn take_over<T: 'static>(&self, responder: Responder<T>) -> Responder<T> {
+        if self.record.starter.as_ref().and_then(|starter| starter.idle_timeout()).is_none() {
+            return responder;
+        }
+
+        let (responder, owed) = responder.watched();
+        let replies = &mut self.state().late_replies;
+        if replies.len() == replies.capacity() {
+            replies.retain(OwedReply::is_awaited);
+        }
+        replies.extend(owed);
+        responder
+    }
+
+    /// Returns true if a caller waits for a reply that a method has taken over.
+    pub(super) fn owes_reply(&self) -> bool {
+        let is_owed =
+            |state: &ContextState<_>| state.late_replies.iter().any(OwedReply::is_awaited);
+        self.state.get().is_some_and(|state| is_owed(&state.lock()))
     }
 
     fn begin_source(
@@ -329,7 +381,7 @@ impl<M: ActorMessage> ItemReceiver<M> for OwnedTask<M> {
         let (receipt, handled) = oneshot::channel();
         self.record.push(
             self.record.lock(),
-            ActorEnvelope::new(message, MessageOrigin::Item(receipt), SenderSpan::NONE),
+            ActorEnvelope::new(message, EnvelopeOrigin::Item(receipt), SenderSpan::NONE),
         );
         handled
     }

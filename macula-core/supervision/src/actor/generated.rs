@@ -109,6 +109,14 @@ pub fn or_fail_call<T>(
     or_failure(result)
 }
 
+/// Returns the responder for a method that replies later.
+pub fn take_over<A: ActorInterface, T: 'static>(
+    responder: Responder<T>,
+    cx: &ActorContext<A>,
+) -> Responder<T> {
+    cx.take_over(responder)
+}
+
 /// Logs that a method has returned an error for its caller, if the request has none.
 pub fn note_outcome<A: ActorInterface, T, E>(
     outcome: &Result<T, E>,

@@ -255,7 +255,7 @@ impl<T, M: ActorMessage> SendTarget<T> for RequestTarget<'_, T, M> {
         Box::pin(self.record.wait_capacity(self.has_condition))
     }
 
-    fn wait_started(&self) -> impl Future<Output = Option<u64>> + Send {
-        self.record.wait_started(0)
+    fn wait_started(&self) -> impl Future<Output = ()> + Send {
+        Box::pin(self.record.wait_restart_end())
     }
 }

@@ -1,4 +1,4 @@
-//! One incarnation of an actor: takes messages from the mailbox, and runs their methods.
+//! Incarnation of an actor: takes messages from the mailbox, and runs their methods.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -14,11 +14,13 @@ use crate::blocking::as_actor;
 use crate::clock::{Clock as _, TokioClock, deadline_after};
 use crate::exit::ExitReason;
 use crate::mailbox::drop_message;
+use crate::record::Availability;
+use crate::stop_signal::CHAIN_STEPS_MAX;
 use crate::worker::ActorCallError;
 
 use super::context::ActorContext;
 use super::mailbox::{ActorMailbox, Envelopes, MailboxStep};
-use super::message::{ActorEnvelope, ActorMessage as _, MessageOrigin, SenderSpan};
+use super::message::{ActorEnvelope, ActorMessage, EnvelopeOrigin, SenderSpan};
 use super::request::ActorInterface;
 use super::responder::CallTime;
 
@@ -55,7 +57,7 @@ enum IncarnationAction<M> {
 
 /// Facts about a message that are needed while and after its method runs.
 struct RunningHandler {
-    origin: MessageOrigin,
+    origin: EnvelopeOrigin,
     span: SenderSpan,
     /// Begin of the method, if a caller waits for it.
     call_began: Option<Instant>,
@@ -112,9 +114,40 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
 
         self.log_unfinished_work();
         // Boxed, because each actor keeps memory for the largest of its futures.
-        let code = Box::pin(self.actor.__stop(&self.cx));
-        run_code(&self.cx, &SenderSpan::NONE, code).await?;
+        Box::pin(self.run_stop_method()).await?;
         Ok(reason)
+    }
+
+    /// Runs the stop method, and then finishes the work that this has begun. The supervisor limits the time.
+    async fn run_stop_method(&mut self) -> Result<(), ActorProcessingErr> {
+        self.cx.state().last_work = Some(Vec::new());
+        run_code(&self.cx, &SenderSpan::NONE, pin!(self.actor.__stop(&self.cx))).await?;
+
+        for steps in 1..=CHAIN_STEPS_MAX {
+            let next_round = (steps < CHAIN_STEPS_MAX).then(Vec::new);
+            let round = std::mem::replace(&mut self.cx.state().last_work, next_round);
+            for work in round.into_iter().flatten() {
+                // A future has no message if it was spawned, or was cancelled.
+                if let Ok(message) = work.await {
+                    self.handle_last(message).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a message that the stop method has caused. No later message could release a postponed one.
+    async fn handle_last(&mut self, message: A::Message) -> Result<(), ActorProcessingErr> {
+        self.method = Some(message.method());
+        if self.actor.__is_ready(&message) {
+            self.cx.record.activity.count_message();
+            let code = pin!(self.actor.__handle(message, &self.cx));
+            run_code(&self.cx, &SenderSpan::NONE, code).await?;
+        } else {
+            self.cx.record.discard(message, ActorCallError::Unavailable(Availability::Down));
+        }
+        self.method = None;
+        Ok(())
     }
 
     #[inline]
@@ -172,7 +205,7 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
         if is_remote {
             self.cx.state().remote_call = remote_call;
         }
-        if let MessageOrigin::Timer(number) = origin {
+        if let EnvelopeOrigin::Timer(number) = origin {
             self.cx.state().timers.begin_handler(number);
         }
 
@@ -190,15 +223,15 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
         }
 
         match handler.origin {
-            MessageOrigin::Handle => self.restart_idle_time(),
-            MessageOrigin::Own => {}
-            MessageOrigin::Item(receipt) => {
+            EnvelopeOrigin::Handle => self.restart_idle_time(),
+            EnvelopeOrigin::Own => {}
+            EnvelopeOrigin::Item(receipt) => {
                 // The stream may have been cancelled.
                 receipt.send(()).ok();
                 self.restart_idle_time();
             }
-            MessageOrigin::Timer(number) => {
-                self.cx.state().timers.end_handler(number, TokioClock.now())
+            EnvelopeOrigin::Timer(number) => {
+                self.cx.state().timers.end_handler(number, TokioClock.now());
             }
         }
         self.cx.begin_wanted_stop();
@@ -214,10 +247,12 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
         }
 
         let Self { actor, postponed, method, cx, .. } = self;
+        let now = TokioClock.now();
         let position = postponed.iter_mut().position(|envelope| {
             *method = Some(envelope.message.method());
             is_outdated_timer(cx, envelope)
                 || envelope.message.responder().is_abandoned()
+                || expiry_of(envelope).is_some_and(|expiry| expiry <= now)
                 || actor.__is_ready(&envelope.message)
         });
         *method = None;
@@ -240,7 +275,7 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
             if record.mailbox.is_running() {
                 self.cx.record.push(
                     record,
-                    ActorEnvelope::new(message, MessageOrigin::Timer(number), SenderSpan::NONE),
+                    ActorEnvelope::new(message, EnvelopeOrigin::Timer(number), SenderSpan::NONE),
                 );
             }
         }
@@ -258,15 +293,21 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
     fn stop_if_idle(&mut self) -> bool {
         let is_due = self.idle_at.is_some_and(|at| at <= TokioClock.now());
         if is_due {
-            // An actor that waits for a future or a condition goes on for a further period.
-            self.cx.record.begin_own_stop(ExitReason::shutdown_with("idle"), ActorMailbox::is_idle);
+            // An actor that waits for a future or a condition, or owes a reply, goes on for a further period.
+            if !self.cx.owes_reply() {
+                let reason = ExitReason::shutdown_with("idle");
+                self.cx.record.begin_own_stop(reason, ActorMailbox::is_idle);
+            }
             self.restart_idle_time();
         }
         is_due
     }
 
-    fn next_alarm(&self) -> Option<Instant> {
-        self.cx.next_timer().into_iter().chain(self.idle_at).min()
+    /// Returns the next time at which the actor has work without a new message.
+    fn next_alarm(&mut self) -> Option<Instant> {
+        // A sender may wait for the place of a postponed call.
+        let expiries = self.postponed.iter_mut().filter_map(expiry_of);
+        self.cx.next_timer().into_iter().chain(self.idle_at).chain(expiries).min()
     }
 
     /// Waits until the task is woken for any reason, or until a time.
@@ -305,11 +346,16 @@ impl<A: ActorBehavior> Drop for RunningIncarnation<A> {
     }
 }
 
+/// Returns the time by which the caller of a message has given up, if it has one.
+fn expiry_of<M: ActorMessage>(envelope: &mut ActorEnvelope<M>) -> Option<Instant> {
+    envelope.message.responder().time().map(|time| deadline_after(time.deadline, REPLY_MARGIN))
+}
+
 fn is_outdated_timer<A: ActorInterface>(
     cx: &ActorContext<A>,
     envelope: &ActorEnvelope<A::Message>,
 ) -> bool {
-    matches!(envelope.origin, MessageOrigin::Timer(number) if !cx.state().timers.is_current(number))
+    matches!(envelope.origin, EnvelopeOrigin::Timer(number) if !cx.state().timers.is_current(number))
 }
 
 /// Runs code of the actor in a span, so that the checks for liveness and for blocked threads see it.
@@ -337,32 +383,35 @@ pub(super) fn run_code<A: ActorInterface, F: Future + Unpin>(
     })
 }
 
-/// Times that the methods have taken for their last calls.
+/// Times that each method has taken for its last two calls.
 #[derive(Default)]
-struct MethodTimes(Vec<(&'static str, Duration)>);
+struct MethodTimes(Vec<(&'static str, [Duration; 2])>);
 
 impl MethodTimes {
     fn note(&mut self, method: &'static str, time: Duration) {
         match self.0.iter_mut().find(|(known, _)| *known == method) {
-            Some((_, last)) => *last = time,
-            None => self.0.push((method, time)),
+            Some((_, times)) => *times = [times[1], time],
+            None => self.0.push((method, [Duration::ZERO, time])),
         }
+    }
+
+    /// Returns the shorter of the times, so that one slow call says nothing about the next.
+    fn expected(&self, method: &'static str) -> Duration {
+        let known = self.0.iter().find(|(known, _)| *known == method);
+        known.map_or(Duration::ZERO, |(_, times)| times[0].min(times[1]))
     }
 
     /// Returns true if the reply to a call would probably come after its deadline.
     ///
     /// Skipping only the calls whose callers have gone is not enough. An overloaded actor would then always begin the call
     /// that is about to time out, and so answer none. A call that has waited for less than half of its time always runs,
-    /// so one slow call cannot keep later ones out.
+    /// so slow calls cannot keep later ones out for good.
     fn is_too_late(&self, method: &'static str, call: CallTime, now: Instant) -> bool {
         let left = call.deadline.saturating_duration_since(now);
-        let expected = || {
-            self.0
-                .iter()
-                .find(|(known, _)| *known == method)
-                .map_or(Duration::ZERO, |(_, last)| *last)
-        };
-        left < call.timeout / 2
-            && left <= expected().saturating_mul(2) + REPLY_MARGIN.min(call.timeout / 10)
+        if left > call.timeout / 2 {
+            return false;
+        }
+        let expected = self.expected(method);
+        left <= expected + expected / 4 + REPLY_MARGIN.min(call.timeout / 10)
     }
 }

@@ -108,7 +108,8 @@ impl<A: ActorBehavior> StartChild for ActorLaunch<A> {
             incarnation,
         };
         Box::pin(async move {
-            let spawn = pin!(Actor::spawn(None, IncarnationHost(PhantomData), arguments));
+            // The future has to be owned: a cancelled start ends only when that is dropped.
+            let spawn = Box::pin(Actor::spawn(None, IncarnationHost(PhantomData), arguments));
             let child =
                 spawn_guarded(spawn.map_ok(|(actor, _task)| actor.get_cell()), guard, cancel)
                     .await?;

@@ -22,7 +22,7 @@ use crate::mailbox::{Mailbox, Overflow, WhileRestarting};
 use crate::record::{Availability, ChildStatus};
 use crate::stop_signal::{CHAIN_STEPS_MAX, FinishTime, StopSignal};
 
-use super::message::{ActorEnvelope, MessageOrigin};
+use super::message::{ActorEnvelope, EnvelopeOrigin};
 
 /// Number of messages for which an idle actor keeps memory after a burst.
 const IDLE_QUEUE_LEN_MAX: usize = 64;
@@ -94,6 +94,7 @@ pub(super) enum MailboxStep<M> {
 struct MessageCount {
     all: usize,
     of_handles: usize,
+    of_sources: usize,
 }
 
 /// Numbers of the tasks from which a stop expects further messages.
@@ -126,8 +127,12 @@ pub(super) struct ActorMailbox<M> {
 /// Accepting messages.
 impl<M> ActorMailbox<M> {
     pub(super) fn new(config: Mailbox, is_on_demand: bool) -> Self {
+        let presence = if is_on_demand { Availability::Down } else { Availability::Unborn };
+        let mut status = ChildStatus::new();
+        status.presence = presence;
+
         Self {
-            status: ChildStatus::new(),
+            status,
             config: config.capacity(config.capacity.max(1)),
             phase: IncarnationPhase::Absent,
             pid: None,
@@ -184,8 +189,9 @@ impl<M> ActorMailbox<M> {
         let is_open = matches!(self.phase, IncarnationPhase::Running)
             || (self.is_live() && self.is_own_code());
         if is_open {
-            let can_displace =
-                self.config.overflow == Overflow::DropOldest && self.queued_by_handles > 0;
+            // If postponed messages fill the mailbox, a queued one may be the request that releases them.
+            let can_displace = self.config.overflow == Overflow::DropOldest
+                && self.queued_by_handles >= self.config.capacity;
             return match (is_full, can_displace) {
                 (false, _) => MessageAdmission::Queue,
                 (true, true) => MessageAdmission::Displace,
@@ -279,7 +285,9 @@ impl<M> ActorMailbox<M> {
         let wait = match &mut self.phase {
             IncarnationPhase::Running => MailboxStep::Idle,
             IncarnationPhase::Finishing(work) => {
-                let is_done = self.queue.is_empty() && self.tasks.pipes + self.tasks.sources == 0;
+                // A source whose item is postponed sends no further one.
+                let has_open_source = self.tasks.sources > self.postponed.of_sources;
+                let is_done = self.queue.is_empty() && self.tasks.pipes == 0 && !has_open_source;
                 if is_done || work.time.is_over() {
                     let reason = work.reason.clone();
                     self.phase = IncarnationPhase::Ended;
@@ -310,6 +318,7 @@ impl<M> ActorMailbox<M> {
     pub(super) fn note_postponed(&mut self, envelope: &ActorEnvelope<M>) {
         self.postponed.all += 1;
         self.postponed.of_handles += usize::from(envelope.is_from_handle());
+        self.postponed.of_sources += usize::from(envelope.is_from_source());
     }
 
     /// Takes a postponed message back, as the next one.
@@ -317,6 +326,7 @@ impl<M> ActorMailbox<M> {
         let of_handles = usize::from(envelope.is_from_handle());
         self.postponed.all -= 1;
         self.postponed.of_handles -= of_handles;
+        self.postponed.of_sources -= usize::from(envelope.is_from_source());
         self.queued_by_handles += of_handles;
         self.queue.push_front(envelope);
     }
@@ -421,13 +431,16 @@ impl<M> ActorMailbox<M> {
     }
 
     /// Returns true if the next incarnation gets the messages that this one has left.
-    const fn keeps_queue(&self) -> bool {
+    ///
+    /// Those that a retiring actor leaves would start it again at once, perhaps without end.
+    fn keeps_queue(&self) -> bool {
         matches!(self.config.absence, WhileRestarting::Stash(_))
+            && self.demand != Some(DemandState::Retiring)
     }
 
     /// Applies the supervisor's decision about an actor without an incarnation.
-    pub(super) fn settle(&mut self) -> Settlement<M> {
-        let mut settlement = Settlement { dead: VecDeque::new(), needs_start: false };
+    pub(super) fn settle(&mut self) -> MailboxSettlement<M> {
+        let mut settlement = MailboxSettlement { dead: VecDeque::new(), needs_start: false };
         if !matches!(self.phase, IncarnationPhase::Absent) || self.expects_start() {
             return settlement;
         }
@@ -465,7 +478,7 @@ impl<M> ActorMailbox<M> {
 }
 
 /// Consequences of the supervisor's decision.
-pub(super) struct Settlement<M> {
+pub(super) struct MailboxSettlement<M> {
     pub(super) dead: Envelopes<M>,
     /// True if messages have arrived for an actor on demand during its stop.
     pub(super) needs_start: bool,
@@ -473,6 +486,6 @@ pub(super) struct Settlement<M> {
 
 /// Returns the number of dead letters among dropped messages. The message of a timer is none: the timer simply ends.
 pub(super) fn count_dead_letters<M>(dropped: &Envelopes<M>) -> u64 {
-    dropped.iter().filter(|envelope| !matches!(envelope.origin, MessageOrigin::Timer(_))).count()
+    dropped.iter().filter(|envelope| !matches!(envelope.origin, EnvelopeOrigin::Timer(_))).count()
         as u64
 }

@@ -15,7 +15,7 @@ pub trait ActorMessage: Send + 'static {
 }
 
 /// Sender of a message.
-pub(super) enum MessageOrigin {
+pub(super) enum EnvelopeOrigin {
     /// A handle. Only these messages use the capacity, and may be kept for the next incarnation.
     Handle,
     /// A handler of the actor, or a future that one has piped.
@@ -47,18 +47,22 @@ impl SenderSpan {
 
 pub(super) struct ActorEnvelope<M> {
     pub(super) message: M,
-    pub(super) origin: MessageOrigin,
+    pub(super) origin: EnvelopeOrigin,
     pub(super) span: SenderSpan,
     /// Number of the actor's own messages that have led to this one since the begin of a stop.
     pub(super) steps: u32,
 }
 
 impl<M> ActorEnvelope<M> {
-    pub(super) const fn new(message: M, origin: MessageOrigin, span: SenderSpan) -> Self {
+    pub(super) const fn new(message: M, origin: EnvelopeOrigin, span: SenderSpan) -> Self {
         Self { message, origin, span, steps: 0 }
     }
 
     pub(super) const fn is_from_handle(&self) -> bool {
-        matches!(self.origin, MessageOrigin::Handle)
+        matches!(self.origin, EnvelopeOrigin::Handle)
+    }
+
+    pub(super) const fn is_from_source(&self) -> bool {
+        matches!(self.origin, EnvelopeOrigin::Item(_))
     }
 }

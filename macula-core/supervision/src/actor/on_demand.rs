@@ -8,6 +8,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::child::ChildSpec;
@@ -99,7 +100,8 @@ impl<A: TypedActor> OnDemand<A> {
 
     /// Stops an actor gracefully after this time without a request of a handle or a stream. By default none is stopped.
     ///
-    /// Timers do not keep an actor running. Piped futures and postponed requests do. The next request gets a new state.
+    /// Timers do not keep an actor running. Piped futures, postponed requests and callers that wait for a late reply do.
+    /// The next request gets a new state. If the stop fails, that is reported, but starts no further incarnation.
     #[must_use]
     pub fn idle_timeout(self, timeout: Duration) -> Self {
         Self { idle_timeout: Some(timeout.max(IDLE_TIMEOUT_MIN)), ..self }
@@ -215,6 +217,10 @@ struct KeyStarter<A: TypedActor> {
 impl<A: TypedActor> DemandStarter for KeyStarter<A> {
     fn check(&self) -> Result<(), Availability> {
         self.actors.supervisor.starting_runtime().map(drop)
+    }
+
+    fn wait_supervisor(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.actors.supervisor.wait_restart_end())
     }
 
     fn start(&self) {

@@ -20,15 +20,20 @@ use crate::proto::{ChildFate, FailureRow, StopKind, StopPlan};
 use crate::record::{
     Availability, ChildRecord, ChildStatus, LastExit, NameSlot, WorkerLoad, release_name, wait_for,
 };
-use crate::worker::{ActorCallError, WorkerActivity, WorkerLifecycle, report_stopping};
+use crate::worker::{
+    ActorCallError, WorkerActivity, WorkerLifecycle, report_last_incarnation, report_stopping,
+};
 
 use super::mailbox::{ActorMailbox, Envelopes, MailboxStep, MessageAdmission, count_dead_letters};
-use super::message::{ActorEnvelope, ActorMessage, MessageOrigin, SenderSpan};
+use super::message::{ActorEnvelope, ActorMessage, EnvelopeOrigin, SenderSpan};
 
 /// Means to start an actor on demand.
 pub(super) trait DemandStarter: Send + Sync {
     /// Returns the availability of the supervisor if it starts no children.
     fn check(&self) -> Result<(), Availability>;
+
+    /// Waits until the supervisor starts children, or will not run again.
+    fn wait_supervisor(&self) -> BoxFuture<'_, ()>;
 
     /// Requests the start, without waiting. Reports a failure to [`ActorRecord::fail_start`].
     fn start(&self);
@@ -131,7 +136,7 @@ impl<M: ActorMessage> ActorRecord<M> {
         self.accept(
             state,
             admission,
-            ActorEnvelope::new(into_message(request), MessageOrigin::Handle, span),
+            ActorEnvelope::new(into_message(request), EnvelopeOrigin::Handle, span),
         );
         Ok(())
     }
@@ -145,7 +150,7 @@ impl<M: ActorMessage> ActorRecord<M> {
         state.stats.accepted += 1;
         match admission {
             MessageAdmission::Own { steps } => {
-                self.push(state, ActorEnvelope { origin: MessageOrigin::Own, steps, ..envelope });
+                self.push(state, ActorEnvelope { origin: EnvelopeOrigin::Own, steps, ..envelope });
             }
             MessageAdmission::Displace => {
                 let oldest = state.mailbox.remove_oldest();
@@ -216,6 +221,14 @@ impl<M: ActorMessage> ActorRecord<M> {
         wait_for(&self.change, || self.status().start_after(incarnation)).await
     }
 
+    /// Waits for the end of the restart for which a message was refused. That may be the restart of the supervisor.
+    pub(super) async fn wait_restart_end(&self) {
+        match &self.starter {
+            Some(starter) if starter.check().is_err() => starter.wait_supervisor().await,
+            Some(_) | None => drop(self.wait_started(0).await),
+        }
+    }
+
     /// Waits until an incarnation has ended with everything that it owned.
     pub(super) async fn wait_exit(&self, incarnation: u64) -> Option<ExitReason> {
         wait_for(&self.change, || {
@@ -282,6 +295,9 @@ impl<M: ActorMessage> ActorRecord<M> {
         drop(state);
 
         // The supervisor knows the time limit, and whether it restarts the actor.
+        if is_on_demand {
+            report_last_incarnation(&self.position, incarnation);
+        }
         let Some(plan) = report_stopping(&self.position, incarnation) else { return };
         let kind = if is_on_demand { StopKind::Graceful } else { plan.kind };
         self.begin_stop(StopPlan { kind, ..plan }, None);

@@ -2,10 +2,12 @@
 
 use std::any::Any;
 use std::fmt::Debug;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
+use crate::clock::{Clock as _, TokioClock};
 use crate::worker::ActorCallError;
 
 /// Means to reply to a request after its method has returned.
@@ -69,7 +71,55 @@ impl<T: Send + 'static> Responder<T> {
     /// Returns the responder for a caller in this process, and the receiver of the outcome.
     pub(super) fn local(time: CallTime) -> (Self, oneshot::Receiver<Result<T, ActorCallError>>) {
         let (sender, outcome) = oneshot::channel();
-        (Self::new(LocalCaller { sender, time }), outcome)
+        (Self::new(LocalReplyChannel { sender, time }), outcome)
+    }
+}
+
+impl<T: 'static> Responder<T> {
+    /// Returns the same responder, and a means to see whether its caller still waits. A cast has none.
+    pub(super) fn watched(mut self) -> (Self, Option<OwedReply>) {
+        let Some(channel) = self.0.take() else { return (self, None) };
+        let token = Arc::new(());
+        let owed =
+            OwedReply { responder: Arc::downgrade(&token), deadline: channel.time().deadline };
+        (Self::new(WatchedChannel { channel, _token: token }), Some(owed))
+    }
+}
+
+/// Reply that is to be sent after its method has returned.
+pub(super) struct OwedReply {
+    responder: Weak<()>,
+    deadline: Instant,
+}
+
+impl OwedReply {
+    /// Returns true until the responder is used or dropped, or the call has timed out.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.responder.strong_count() > 0 && TokioClock.now() < self.deadline
+    }
+}
+
+/// Channel whose end an [`OwedReply`] can see.
+struct WatchedChannel<T> {
+    channel: Box<dyn ReplyChannel<T>>,
+    _token: Arc<()>,
+}
+
+impl<T> ReplyChannel<T> for WatchedChannel<T> {
+    fn send(self: Box<Self>, reply: T) {
+        self.channel.send(reply);
+    }
+
+    fn fail(self: Box<Self>, error: ActorCallError) {
+        self.channel.fail(error);
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.channel.is_abandoned()
+    }
+
+    fn time(&self) -> CallTime {
+        self.channel.time()
     }
 }
 
@@ -154,13 +204,13 @@ impl<T> AnyResponder for Responder<T> {
     }
 }
 
-struct LocalCaller<T> {
+struct LocalReplyChannel<T> {
     sender: oneshot::Sender<Result<T, ActorCallError>>,
     time: CallTime,
 }
 
 // A send fails only if the caller has gone.
-impl<T: Send> ReplyChannel<T> for LocalCaller<T> {
+impl<T: Send> ReplyChannel<T> for LocalReplyChannel<T> {
     fn send(self: Box<Self>, reply: T) {
         self.sender.send(Ok(reply)).ok();
     }

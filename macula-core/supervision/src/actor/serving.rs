@@ -72,6 +72,12 @@ impl<A: ActorInterface> ListedRequest<A> for AbsentRequest {
     fn list(_table: &mut impl RequestTable<A>) {}
 }
 
+/// Returns true if the code has given a worker its id.
+#[must_use]
+pub const fn has_id<A: TypedActor>(worker: &Worker<A>) -> bool {
+    worker.settings.id.is_some()
+}
+
 /// Makes a worker register a name before its first start, which lasts until the worker is removed.
 pub fn with_name<A: TypedActor>(
     mut worker: Worker<A>,

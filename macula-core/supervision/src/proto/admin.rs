@@ -392,7 +392,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         key: ChildKey,
     ) -> Result<(), AdminError> {
         let is_due = self.will_start(key);
-        let forms_group = self.group.is_none() && !self.restarts_alone();
+        let forms_group = self.is_group_idle() && !self.restarts_alone();
         let Some(child) = self.children.get_mut(&key) else { return Ok(()) };
         if child.policy.restart == Restart::Temporary {
             return Err(AdminError::Temporary(child.id.clone()));
@@ -420,6 +420,16 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             }
         }
         Ok(())
+    }
+
+    /// Returns `true` if the supervisor would accept a requested restart of `target`, and stop the child `other` for it.
+    pub(crate) fn restart_stops(&self, target: &Target, other: &ChildId) -> bool {
+        let Ok((key, child)) = self.find(target) else { return false };
+        let Some(other) = self.key_of(other) else { return false };
+        if !child.is_up() || child.policy.restart == Restart::Temporary {
+            return false;
+        }
+        key == other || (!self.restarts_alone() && self.members_of(key).contains(&other))
     }
 
     /// Starts a child again that was stopped for a requested restart.

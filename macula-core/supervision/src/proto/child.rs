@@ -95,6 +95,8 @@ pub(super) struct Child<P> {
     /// reason.
     pub(super) hung: Option<Duration>,
     pub(super) own_stop: Option<OwnStop>,
+    /// True if the current incarnation is not restarted, whatever its exit reason.
+    pub(super) is_last_incarnation: bool,
     /// Requests that wait until the child is down.
     pub(super) waiters: Vec<AdminRequestId>,
     /// True if the supervisor restarts the child after its stop, as an operator requested.
@@ -123,6 +125,7 @@ impl<P> Child<P> {
             busy: None,
             hung: None,
             own_stop: None,
+            is_last_incarnation: false,
             waiters: Vec::new(),
             restart_requested: false,
             declared: None,
@@ -186,6 +189,7 @@ impl<P> Child<P> {
 
     pub(super) fn is_restarted_after(&self, reason: &ExitReason) -> bool {
         match self.policy.restart {
+            _ if self.is_last_incarnation => false,
             Restart::Permanent => true,
             Restart::Transient => reason.is_abnormal(),
             Restart::Temporary => false,

@@ -162,16 +162,23 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         self.advance_group(now);
     }
 
-    /// Returns a group that replaces the active one, and restarts a child with its siblings.
-    fn group_of(&mut self, cause: ChildKey) -> Option<RestartSequence> {
-        let rank = self.children.get(&cause)?.rank;
+    /// Returns a child and the siblings that are restarted with it, in start order.
+    pub(super) fn members_of(&self, cause: ChildKey) -> Vec<ChildKey> {
+        let Some(child) = self.children.get(&cause) else { return Vec::new() };
         let from = match self.flags.strategy {
             Strategy::OneForAll => 0,
-            Strategy::OneForOne | Strategy::RestForOne => rank,
+            Strategy::OneForOne | Strategy::RestForOne => child.rank,
         };
         let later = self.order.range(from..).map(|(_, &key)| key);
-        let members: Vec<ChildKey> =
-            later.filter(|&key| key == cause || !self.is_independent(key)).collect();
+        later.filter(|&key| key == cause || !self.is_independent(key)).collect()
+    }
+
+    /// Returns a group that replaces the active one, and restarts a child with its siblings.
+    fn group_of(&mut self, cause: ChildKey) -> Option<RestartSequence> {
+        let members = self.members_of(cause);
+        if members.is_empty() {
+            return None;
+        }
 
         let pending = self.group.take().into_iter().flat_map(|group| group.starting);
         let due: BTreeSet<ChildKey> = pending.chain(members.iter().copied()).collect();

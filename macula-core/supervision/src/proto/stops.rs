@@ -145,6 +145,15 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         true
     }
 
+    /// Notes that no exit of this incarnation leads to a restart. A failure is still reported.
+    pub(crate) fn on_last_incarnation(&mut self, id: &ChildId, incarnation: u64) {
+        if let Some(child) = self.key_of(id).and_then(|key| self.children.get_mut(&key))
+            && child.incarnation == incarnation
+        {
+            child.is_last_incarnation = true;
+        }
+    }
+
     /// Returns how a child stops that ends normally by itself.
     pub(crate) fn own_stop_plan(&self, id: &ChildId) -> Option<StopPlan> {
         let child = self.children.get(&self.key_of(id)?)?;

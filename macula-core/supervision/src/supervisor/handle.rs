@@ -139,6 +139,15 @@ impl SupervisorHandle {
         }
     }
 
+    /// Waits until [`starting_runtime`](Self::starting_runtime) no longer says that a start is to come.
+    pub(crate) async fn wait_restart_end(&self) {
+        wait_for(&self.0.change, || match self.starting_runtime() {
+            Err(Availability::Unborn | Availability::Restarting) => None,
+            Ok(_) | Err(_) => Some(()),
+        })
+        .await;
+    }
+
     /// Returns the path with the tree, while the tree exists.
     pub(crate) fn position(&self) -> Option<(Path, Arc<SharedTreeContext>)> {
         self.0.position.with_tree()
@@ -176,13 +185,31 @@ impl SupervisorHandle {
         }
     }
 
-    /// Returns true if a request terminates the calling actor. That stop waits for the caller, which so must not wait for it.
+    /// Returns true if a request stops the calling actor. That stop waits for the caller, which so must not wait for it.
     fn stops_caller(&self, request: &Request<Launcher>) -> bool {
-        let Request::Terminate(Target::Id(id)) = request else { return false };
-        let Some(caller) = current_actor().and_then(ExitGuard::of) else { return false };
-        self.position().is_some_and(|(path, tree)| {
-            caller.end.child().is_worker_of(tree.id) && path.join(id).contains(caller.end.path())
-        })
+        let (Request::Terminate(target) | Request::RestartRunning(target)) = request else {
+            return false;
+        };
+        let Some(caller) = self.calling_child() else { return false };
+
+        if matches!(request, Request::Terminate(_)) {
+            matches!(target, Target::Id(id) if *id == caller)
+        } else {
+            self.0.machine().is_some_and(|machine| machine.lock().restart_stops(target, &caller))
+        }
+    }
+
+    /// Returns the id of the child that is the calling actor, or that has it in its subtree.
+    fn calling_child(&self) -> Option<ChildId> {
+        let caller = current_actor().and_then(ExitGuard::of)?;
+        let (path, tree) = self.position()?;
+        if !caller.end.child().is_worker_of(tree.id) {
+            return None;
+        }
+
+        let mut ancestors = std::iter::successors(Some(caller.end.path().clone()), Path::parent);
+        let child = ancestors.find(|child| child.parent().as_ref() == Some(&path))?;
+        Some(ChildId::unchecked(child.name()))
     }
 
     /// Returns true if a request waits for the start of the supervisor, and that start waits for the calling actor.
@@ -301,7 +328,8 @@ impl SupervisorHandle {
     }
 
     /// Stops a running child gracefully and starts it again, with the siblings that its failure would
-    /// take along. Returns once they are down, and their next start is ordered.
+    /// take along. Returns once they are down, and their next start is ordered. An actor that is one of them gets `Ok`
+    /// at once, because its stop waits for its handler.
     ///
     /// The restart counts neither towards the intensity nor as a failure for the back-off. A child
     /// in back-off is started at once.

@@ -84,6 +84,13 @@ impl SupervisorRecord {
         machine.lock().own_stop_plan(id)
     }
 
+    /// Tells the running incarnation that a child is not to be restarted after this incarnation.
+    pub(crate) fn note_last_incarnation(&self, id: &ChildId, incarnation: u64) {
+        if let Some(machine) = self.machine() {
+            machine.lock().on_last_incarnation(id, incarnation);
+        }
+    }
+
     /// Forgets the failures of all children, and starts those that wait for the supervisor's back-off.
     pub(crate) fn end_backoffs(&self) {
         if let Some(machine) = self.machine() {

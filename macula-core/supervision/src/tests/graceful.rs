@@ -206,6 +206,21 @@ async fn stable_reference_keeps_messages_during_restart_and_counts_them_when_dow
     assert_eq!(worker.stats().dead_letters, 1);
 }
 
+#[tokio::test(start_paused = true)]
+async fn drop_oldest_bounds_messages_of_stable_reference_during_restart() {
+    let ledger = Ledger::default();
+    let mailbox = Mailbox::default().capacity(2).overflow(Overflow::DropOldest);
+    let worker = ledger.worker().mailbox(mailbox).backoff(Backoff::exponential(SECOND, SECOND));
+    let (spec, worker) = worker.split();
+    let _root = start(spec).await;
+    worker.cast(Entry::Fail).unwrap();
+    worker.wait_exit(1).await;
+
+    (0..10).for_each(|number| worker.stable_ref().cast(Entry::Write(number)).unwrap());
+    sleep(SECOND * 2).await;
+    assert_eq!((ledger.written(), worker.stats().dead_letters), (vec![8, 9], 8));
+}
+
 /// Actor that stops after the exits of three linked actors.
 struct Batch;
 

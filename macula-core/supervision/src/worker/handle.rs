@@ -377,8 +377,8 @@ impl<M: ractor::Message> SendTarget<M> for RoutedSend<'_, M> {
         self.record.wait_capacity()
     }
 
-    fn wait_started(&self) -> impl Future<Output = Option<u64>> + Send {
-        self.record.wait_started(0)
+    async fn wait_started(&self) {
+        self.record.wait_started(0).await;
     }
 }
 

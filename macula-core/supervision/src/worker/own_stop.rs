@@ -34,3 +34,12 @@ pub(crate) fn report_stopping(position: &TreePosition, incarnation: u64) -> Opti
     let supervisor = tree.supervisor(&path.parent()?)?;
     supervisor.note_stopping(&ChildId::unchecked(path.name()), incarnation)
 }
+
+/// Tells the supervisor not to restart an incarnation that stops itself, even if its stop fails.
+pub(crate) fn report_last_incarnation(position: &TreePosition, incarnation: u64) {
+    if let Some((path, tree)) = position.with_tree()
+        && let Some(supervisor) = path.parent().and_then(|parent| tree.supervisor(&parent))
+    {
+        supervisor.note_last_incarnation(&ChildId::unchecked(path.name()), incarnation);
+    }
+}

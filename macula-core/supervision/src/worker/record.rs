@@ -516,7 +516,7 @@ impl<M: ractor::Message> WorkerRecord<M> {
         let is_plain_send = !is_full && !uses_queue && state.status.presence == Availability::Up;
         let actor = match &state.cell {
             Some(actor) if is_plain_send || state.accepts(route) => actor,
-            _ => return self.stash(state, message, route),
+            _ => return self.stash(locked, message, route),
         };
         let can_refuse = !matches!(route, SendRoute::StableReference);
         if is_full && can_refuse && overflow != Overflow::DropOldest {
@@ -537,7 +537,7 @@ impl<M: ractor::Message> WorkerRecord<M> {
 
         let variant = discriminant(&message);
         if let Err(MessagingErr::SendErr(message)) = actor.send_message(message) {
-            return self.stash(state, message, route);
+            return self.stash(locked, message, route);
         }
         state.sent.push(variant);
         state.sent_count += 1;
@@ -552,10 +552,12 @@ impl<M: ractor::Message> WorkerRecord<M> {
     #[cold]
     fn stash(
         &self,
-        state: &mut WorkerRecordState<M>,
+        mut locked: MutexGuard<'_, WorkerRecordState<M>>,
         message: M,
         route: &mut SendRoute,
     ) -> Result<(), SendError<M>> {
+        let state = &mut *locked;
+
         // Only ractor knows of a drain, a stop or a kill by the `ActorRef`.
         state.status.close(state.status.incarnation);
         match state.stash_capacity() {
@@ -567,6 +569,16 @@ impl<M: ractor::Message> WorkerRecord<M> {
 
         let queued = state.accept(message, route);
         state.stash.push_back(queued);
+
+        // Only a stable reference can exceed the limits, and only this policy can keep it within them.
+        let len_max = state.stash_capacity().unwrap_or(0).max(state.mailbox.capacity);
+        let displaces =
+            state.mailbox.overflow == Overflow::DropOldest && state.stash.len() > len_max;
+        let displaced = if displaces { state.stash.pop_front() } else { None };
+        drop(locked);
+        if let Some(displaced) = displaced {
+            self.discard_one(displaced.message, DeadLetterReason::Overflow);
+        }
         Ok(())
     }
 }

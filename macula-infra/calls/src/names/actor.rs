@@ -34,18 +34,27 @@ use crate::remote::{
 /// The name is served from the first start until the worker is removed, also during restarts. The start fails if the name is
 /// invalid, forbidden by the access rules or in use on this node, and in a tree without a node.
 pub trait ServeActor: Sized + sealed::Sealed {
-    /// Serves the actor under the id of its worker.
+    /// Serves the actor under the id of its worker. The start of an unnamed worker fails.
     #[must_use]
     fn serve(self) -> Self;
 
     /// Serves the actor under another name, such as `shop/cart`.
+    ///
+    /// An actor on demand is served only while it runs: a call by name does not start it.
     #[must_use]
     fn serve_as(self, name: &str) -> Self;
 }
 
 impl<A: TypedActor + ServableActor> ServeActor for Worker<A> {
     fn serve(self) -> Self {
-        serving::with_name(self, |environment, path: &Path, actor| {
+        // The id of an actor on demand is its key, which may come from a user.
+        let has_id = serving::has_id(&self);
+        serving::with_name(self, move |environment, path: &Path, actor| {
+            if !has_id {
+                return Err(ExitReason::from_stop(Some(
+                    "a worker without an id has no name to serve: use `serve_as`",
+                )));
+            }
             register(environment, path.name(), actor)
         })
     }
@@ -104,6 +113,7 @@ impl<A: ActorInterface> Deref for RemoteActor<A> {
     }
 }
 
+#[diagnostic::do_not_recommend]
 impl<A: ActorInterface, R: WireRequest<A>> RequestSender<R> for RemoteActor<A> {
     type Call = RemoteActorCall<A, R>;
 

@@ -67,7 +67,7 @@ const CASES: &[(&str, &[&str], Answers)] = &[
     ("tree", &[], Error),
     ("top", &[], Error),
     ("events", &[], With("{}")),
-    ("kill", &["HOSTILE"], With("{}")),
+    ("kill", &["HOSTILE"], With(r#"{ "outcome": "restarted" }"#)),
     ("restart", &["HOSTILE"], With("{}")),
     ("doctor", &["--config", "FOLDER/none.toml"], Nothing),
     ("bundle", &["FOLDER/bundle"], With("{}")),

@@ -308,3 +308,15 @@ async fn probe_names_unexpected_request() {
     probe.handle().write(1).cast().unwrap();
     probe.expect::<JournalNote>().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn calls_that_can_be_answered_in_time_are_not_skipped() {
+    let steady = STEP * 130;
+    for times in [[SECOND * 3, STEP, STEP], [steady; 3]] {
+        let setup = Setup::new().await;
+        let work =
+            |time| setup.journal.wait(Box::pin(async move { sleep(time).await })).into_future();
+        let outcomes = futures_util::future::join_all(times.map(work)).await;
+        assert_eq!(outcomes, [Ok(()); 3], "{times:?}");
+    }
+}

@@ -1,8 +1,9 @@
 //! Requests that are put off until their conditions hold.
 
-use tokio::time::sleep;
+use futures_util::stream;
+use tokio::time::{sleep, timeout};
 
-use crate::{ActorCallError, Availability, ExitReason, Mailbox, WhileRestarting, actor};
+use crate::{ActorCallError, Availability, ExitReason, Mailbox, Overflow, WhileRestarting, actor};
 
 use super::{JournalWriteWhenOpen, MINUTE, SECOND, STEP, STOPPED, Setup, start};
 
@@ -90,4 +91,39 @@ async fn postponed_requests_are_stashed_at_crash_and_counted_at_stop() {
     let (call, _) = tokio::join!(biased; journal.write_when_open(3), setup.tree.stop());
     assert_eq!(call, Err(ActorCallError::Unavailable(Availability::Down)));
     assert_eq!((setup.written.get(), journal.mailbox_stats().dead_letters), (vec![1, STOPPED], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiting_sender_gets_place_of_postponed_call_that_has_timed_out() {
+    let mailbox = Mailbox::default().capacity(1).overflow(Overflow::Wait);
+    let Setup { journal, tree: _tree, .. } = Setup::with(|worker| worker.mailbox(mailbox)).await;
+    let call = tokio::spawn(journal.write_when_open(1).timeout(SECOND).into_future());
+    sleep(STEP).await;
+
+    assert!(timeout(SECOND * 2, journal.write_when_open(2).send()).await.unwrap().is_ok());
+    assert_eq!(call.await.unwrap(), Err(ActorCallError::Timeout(SECOND)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_with_condition_does_not_displace_the_one_that_releases_it() {
+    let mailbox = Mailbox::default().capacity(2).overflow(Overflow::DropOldest);
+    let setup = Setup::with(|worker| worker.mailbox(mailbox)).await;
+    setup.journal.write_when_open(1).cast().unwrap();
+    setup.occupy(SECOND).await;
+
+    setup.journal.set_open(true).cast().unwrap();
+    assert!(setup.journal.write_when_open(2).cast().is_err());
+    sleep(MINUTE).await;
+    assert_eq!(setup.written.get(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn postponed_item_of_stream_holds_up_no_stop() {
+    let setup = Setup::new().await;
+    setup
+        .run(|cx| drop(cx.forward(stream::iter(0..3), |number| JournalWriteWhenOpen { number })))
+        .await;
+    sleep(STEP).await;
+    assert_eq!(timeout(STEP * 2, setup.tree.stop()).await, Ok(ExitReason::Shutdown));
+    assert_eq!(setup.journal.mailbox_stats().dead_letters, 1);
 }

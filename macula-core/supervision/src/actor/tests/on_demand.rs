@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::actor::{ActorContext, OnDemand, OnDemandHandle, Result};
-use crate::{ActorCallError, Availability, RunningTree, actor};
+use crate::actor::{ActorContext, OnDemand, OnDemandHandle, Responder, Result};
+use crate::{
+    ActorCallError, Availability, Backoff, ExitReason, Mailbox, RunningTree, Supervisor,
+    WhileRestarting, actor,
+};
 
 use super::{Journal, JournalNote, MINUTE, SECOND, STEP, STOPPED, Written, start};
 
@@ -52,7 +55,7 @@ async fn idle_actor_stops_frees_its_key_and_starts_again() {
 async fn requests_and_piped_futures_keep_actor_running() {
     let (_tree, journals, written) = journals(10).await;
     let piping = |cx: &ActorContext<Journal>| {
-        drop(cx.pipe(sleep(MINUTE * 3), |()| JournalNote { number: 9 }))
+        drop(cx.pipe(sleep(MINUTE * 3), |()| JournalNote { number: 9 }));
     };
     journals.get("piping").unwrap().run(Box::new(piping)).await.unwrap();
     for count in 1..=6 {
@@ -121,4 +124,93 @@ async fn caller_learns_why_actor_has_not_started() {
 
     assert_eq!(rooms.get("a").unwrap().enter().await, Ok(()));
     assert_eq!(rooms.get("b").unwrap().enter().await, Err(ActorCallError::ChildrenMax(1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unused_key_has_no_actor_to_wait_for() {
+    let (_tree, journals, _) = journals(10).await;
+    assert_eq!(timeout(MINUTE, journals.get("a").unwrap().kill_actor()).await, Ok(None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_for_retiring_actor_are_counted_when_tree_stops() {
+    let (tree, journals, _) = journals(10).await;
+    let journal = journals.get("a").unwrap();
+    journal.note(0).await.unwrap();
+    sleep(MINUTE + STEP / 2).await;
+
+    let (call, _) = tokio::join!(biased; journal.note(1).into_future(), tree.stop());
+    assert_eq!(call, Err(ActorCallError::Unavailable(Availability::Down)));
+    assert_eq!(journal.mailbox_stats().dead_letters, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sender_that_waits_for_restarts_waits_for_that_of_supervisor() {
+    let mailbox = Mailbox::default().while_restarting(WhileRestarting::Wait(SECOND * 3));
+    let make = move |_: &str| Journal::unnamed_worker(Written::default()).mailbox(mailbox);
+    let (spec, journals) = OnDemand::new("journals", 10, make).unwrap().split();
+    let outer = Supervisor::new("outer").unwrap().child(spec);
+    let tree = start(outer.backoff(Backoff::exponential(SECOND, SECOND))).await;
+
+    tree.handle().kill_child("outer").await.unwrap();
+    sleep(STEP).await;
+    assert_eq!(journals.get("a").unwrap().note(0).await, Ok(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_retiring_actor_leaves_does_not_start_it_again() {
+    let mailbox = Mailbox::default().while_restarting(WhileRestarting::Stash(10));
+    let make = move |_: &str| Journal::unnamed_worker(Written::default()).mailbox(mailbox);
+    let (spec, journals) = OnDemand::new("journals", 10, make).unwrap().split();
+    let _tree = start(spec).await;
+
+    let journal = journals.get("a").unwrap();
+    journal.write_when_open(1).cast().unwrap();
+    journal.run(Box::new(ActorContext::stop)).await.unwrap();
+    sleep(MINUTE).await;
+    assert_eq!((journal.incarnation(), journal.mailbox_stats().dead_letters), (1, 1));
+}
+
+/// Actor that replies late, and whose stop fails.
+#[derive(Default)]
+struct Auction(Vec<Responder<u32>>);
+
+#[actor(crate = crate)]
+impl Auction {
+    async fn winner(&mut self, bidder: Responder<u32>, cx: &ActorContext<Self>) {
+        self.0.push(bidder);
+        cx.remind("close", SECOND * 3, AuctionClose);
+    }
+
+    async fn close(&mut self) {
+        self.0.drain(..).for_each(|bidder| bidder.send(7));
+    }
+
+    #[stop]
+    async fn save(&self) -> Result<()> {
+        Err("the database is down".into())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn owed_reply_keeps_actor_running_and_failed_idle_stop_frees_its_place() {
+    let auctions = OnDemand::new("auctions", 1, |_| Auction::unnamed_worker()).unwrap();
+    let (spec, auctions) = auctions.idle_timeout(SECOND).split();
+    let _tree = start(spec).await;
+    let first = auctions.get("first").unwrap();
+    assert_eq!(first.winner().await, Ok(7));
+
+    sleep(MINUTE).await;
+    assert!(first.wait_exit(1).await.is_some_and(|reason| reason.is_abnormal()));
+    assert_eq!(first.incarnation(), 1);
+    assert_eq!(auctions.get("second").unwrap().winner().await, Ok(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_during_start_cancels_it() {
+    let (spec, rooms) = OnDemand::new("rooms", 1, |_| Room::unnamed_worker()).unwrap().split();
+    let tree = start(spec).await;
+    rooms.get("a").unwrap().enter().cast().unwrap();
+    sleep(STEP / 2).await;
+    assert_eq!(timeout(MINUTE, tree.stop()).await, Ok(ExitReason::Shutdown));
 }

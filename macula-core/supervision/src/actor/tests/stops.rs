@@ -9,8 +9,8 @@ use tokio::time::sleep;
 use crate::actor::ActorContext;
 use crate::clock::{Clock as _, TokioClock};
 use crate::{
-    ActorCallError, Availability, ExitReason, Mailbox, Restart, Strategy, Supervisor,
-    WhileRestarting,
+    ActorCallError, Availability, Backoff, ExitReason, Mailbox, Restart, Strategy, Supervisor,
+    WhileRestarting, actor,
 };
 
 use super::{
@@ -52,12 +52,12 @@ async fn timed_stop(setup: &Setup) -> Duration {
 async fn stop_closes_each_kind_of_source_and_finishes_all_writes() {
     let sources: [fn(&ActorContext<Journal>, Written); 4] = [
         |cx, written| {
-            drop(cx.forward(stream::repeat(STEP).then(sleep), move |()| begin_write(&written)))
+            drop(cx.forward(stream::repeat(STEP).then(sleep), move |()| begin_write(&written)));
         },
         |cx, written| {
             drop(cx.forward_and_drain(stream::repeat(STEP).then(sleep), move |()| {
                 begin_write(&written)
-            }))
+            }));
         },
         |cx, written| cx.remind_every("poll", STEP, move || begin_write(&written)),
         step_for_ever,
@@ -256,4 +256,77 @@ async fn owned_work_ends_with_incarnation_and_its_panic_fails_actor() {
     assert!(setup.journal.wait_exit(1).await.unwrap().to_string().contains("out of paper"));
     sleep(MINUTE).await;
     assert_eq!(setup.written.get(), [0; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn actor_that_requests_restart_of_its_own_group_stops_gracefully() {
+    for target in ["database", "client"] {
+        let written = Written::default();
+        let (client_spec, client) = Journal::worker("client", written.clone()).unwrap().split();
+        let group = Supervisor::new("group").unwrap().strategy(Strategy::RestForOne);
+        let database = Journal::worker("database", Written::default()).unwrap();
+        let (spec, group) = group.child(database).child(client_spec).split();
+        let _tree = start(spec).await;
+
+        let restart = async move { group.restart_running(target).await.unwrap() };
+        assert_eq!(client.wait(Box::pin(restart)).await, Ok(()), "{target}");
+        assert_eq!(client.wait_exit(1).await, Some(ExitReason::Shutdown), "{target}");
+        assert_eq!(written.get(), [STOPPED], "{target}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requested_restart_is_graceful_while_later_sibling_backs_off() {
+    let written = Written::default();
+    let (middle_spec, middle) = Journal::worker("middle", written.clone()).unwrap().split();
+    let last = Journal::worker("last", Written::default()).unwrap();
+    let (last_spec, last) = last.backoff(Backoff::exponential(MINUTE, MINUTE)).split();
+    let first = Journal::worker("first", Written::default()).unwrap();
+    let group = Supervisor::new("group").unwrap().strategy(Strategy::RestForOne);
+    let (spec, group) = group.child(first).child(middle_spec).child(last_spec).split();
+    let _tree = start(spec).await;
+    last.fail().cast().unwrap();
+    sleep(SECOND).await;
+
+    for number in 0..5 {
+        middle.write(number).cast().unwrap();
+    }
+    group.restart_running("first").await.unwrap();
+    assert_eq!(middle.wait_restarted(1).await, Some(2));
+    assert_eq!(written.get(), [0, 1, 2, 3, 4, STOPPED]);
+    assert_eq!(last.wait_restarted(1).await, Some(2));
+}
+
+/// Actor whose stop method only begins its work.
+struct Batcher(Written);
+
+#[actor(crate = crate)]
+impl Batcher {
+    #[start]
+    const fn new(written: Written) -> Self {
+        Self(written)
+    }
+
+    async fn flush(&self, cx: &ActorContext<Self>) {
+        self.0.push(BEGUN);
+        cx.pipe(sleep(SECOND), |()| BatcherFlushed);
+    }
+
+    async fn flushed(&self) {
+        self.0.push(FINISHED);
+    }
+
+    #[stop]
+    async fn close(&self, cx: &ActorContext<Self>) {
+        self.flush(cx).await;
+        cx.tell(BatcherFlush);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_finishes_work_that_stop_method_begins() {
+    let written = Written::default();
+    let tree = start(Batcher::worker("batcher", written.clone()).unwrap()).await;
+    assert_eq!(tree.stop().await, ExitReason::Shutdown);
+    assert_eq!((count(&written, BEGUN), count(&written, FINISHED)), (2, 2));
 }

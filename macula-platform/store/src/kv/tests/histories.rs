@@ -335,8 +335,9 @@ fn histories_are_linearizable_while_voters_are_restored_from_backups() {
 #[test]
 fn histories_detect_restored_voter_that_votes_at_once() {
     let bug = Bug::Raft(harness::RaftDefect::TrustsCopies);
-    let found = restored(0..40, Some(bug));
-    assert!(found.is_some_and(|why| why.contains("linearizable")), "{bug:?} is not found");
+    // With some seeds, an assertion of openraft finds the bug before the check of the history can.
+    let mut failures = (0..40).filter_map(|seed| restored([seed], Some(bug)));
+    assert!(failures.any(|why| why.contains("linearizable")), "{bug:?} is not found");
 }
 
 #[test]

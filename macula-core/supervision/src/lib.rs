@@ -266,4 +266,6 @@ pub use {
 };
 
 #[cfg(test)]
+mod test_log;
+#[cfg(test)]
 mod tests;

@@ -49,20 +49,33 @@ pub(crate) async fn forward_items<M>(
     at_stop: ItemsAtStop,
 ) {
     let mut stopping = pin!(receiver.stopping());
-    loop {
+    let drains = at_stop == ItemsAtStop::All;
+    let unhandled = loop {
         let next = tokio::select! {
             biased;
-            () = &mut stopping => break,
+            () = &mut stopping => break None,
             next = items.next() => next,
         };
         let Some(item) = next else { return };
-        if receiver.send_item(item).await.is_err() {
-            return;
+
+        let mut receipt = receiver.send_item(item);
+        tokio::select! {
+            biased;
+            handled = &mut receipt => if handled.is_err() { return },
+            () = &mut stopping, if drains => break Some(receipt),
         }
+    };
+
+    // The end of the incarnation drops this future at any await, so a drop has to write the warning.
+    let mut warning = UnreadItemsWarning { path: receiver.path(), is_due: drains };
+    if let Some(receipt) = unhandled
+        && receipt.await.is_err()
+    {
+        return;
     }
 
     let mut count = 0;
-    while receiver.takes_items() && (at_stop == ItemsAtStop::All || count < READY_ITEMS_MAX) {
+    while receiver.takes_items() && (drains || count < READY_ITEMS_MAX) {
         let next = match at_stop {
             ItemsAtStop::None => None,
             // Tokio's budget would make a source that has an item look empty.
@@ -71,15 +84,26 @@ pub(crate) async fn forward_items<M>(
                 tokio::time::timeout(DRAIN_SILENCE, items.next()).await.ok().flatten()
             }
         };
+        warning.is_due = next.is_some();
         let Some(item) = next else { return };
         if receiver.send_item(item).await.is_err() {
             return;
         }
         count += 1;
     }
+}
 
-    if count > 0 {
-        let path = receiver.path().unwrap_or_default();
-        tracing::warn!(%path, count, "closed a forwarded sequence that still had items at the stop of its actor; the rest was not read");
+/// Logs at its drop that a stop has closed a source before that was empty.
+struct UnreadItemsWarning {
+    path: Option<Path>,
+    is_due: bool,
+}
+
+impl Drop for UnreadItemsWarning {
+    fn drop(&mut self) {
+        if self.is_due {
+            let path = self.path.take().unwrap_or_default();
+            tracing::warn!(%path, "the stop of an actor closed a forwarded sequence before it was empty, so further items were not read; to read them all, use `forward_and_drain` and a longer `shutdown` limit");
+        }
     }
 }

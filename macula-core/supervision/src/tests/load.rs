@@ -1,14 +1,13 @@
 //! Loads of workers, their series, and the message in a crash report.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 
 use super::{start, yield_until};
 use crate::load::LABELS_MAX;
 use crate::path::Path;
+use crate::test_log::TestLog;
 use crate::{
     Backoff, Handle, Mailbox, ObserverInternals as _, Restart, Supervisor, SupervisorHandle,
     TreeEventKind, WhileRestarting, Worker,
@@ -146,27 +145,9 @@ async fn recorder_of_program_gets_loads_and_zeros_after_the_stop() {
     assert_has("macula_supervision_busy_seconds{actor=\"clerk\"} 0\n");
 }
 
-#[derive(Clone, Default)]
-struct ReportLog(Arc<Mutex<Vec<u8>>>);
-
-impl std::io::Write for ReportLog {
-    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().write(bytes)
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn crash_report_names_variant_of_message_without_content() {
-    let log = ReportLog::default();
-    let writer = log.clone();
-    // With only one subscriber, `tracing` lets a thread of another test disable the call site.
-    let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
-    let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
-    let _installed = tracing::subscriber::set_default(subscriber);
+    let log = TestLog::install();
 
     for restart in [Restart::Permanent, Restart::Temporary] {
         let (spec, handle) = clerk("clerk").restart(restart).split();
@@ -182,7 +163,7 @@ async fn crash_report_names_variant_of_message_without_content() {
             assert_eq!(variant, None);
         };
         assert_eq!(variant, "Order (variant 1)");
-        let text = String::from_utf8(std::mem::take(&mut *log.0.lock())).unwrap();
+        let text = log.take();
         assert!(text.contains(&variant) && !text.contains("password"), "{text}");
     }
 }

@@ -1,14 +1,13 @@
 //! Forwarding to plain actors from a source that acknowledges an item when the next one is read.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
+use crate::test_log::TestLog;
 use crate::{ActorRefExt as _, ForwardReceipt};
 
 #[derive(Clone, Copy)]
@@ -86,34 +85,17 @@ async fn ractor_marks_failure_in_poll_that_drops_receipt() {
     assert_eq!(count_read(&[Step::Succeed, Step::FailSlowly, Step::Succeed], |item| item).await, 2);
 }
 
-#[derive(Clone, Default)]
-struct Lines(Arc<Mutex<String>>);
-
-impl std::io::Write for Lines {
-    fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().push_str(&String::from_utf8_lossy(line));
-        Ok(line.len())
-    }
-
-    fn flush(&mut self) -> std::io::Result<()> {
-        Ok(())
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn forward_to_plain_actor_warns_once_and_continues_if_handling_is_not_observable() {
-    let lines = Lines::default();
-    let writer = lines.clone();
-    let log = tracing_subscriber::fmt().with_writer(move || writer.clone()).finish();
-    let _log = tracing::subscriber::set_default(log);
+    let log = TestLog::install();
 
     let kept = timeout(Duration::from_secs(11), count_read(&[Step::Keep; 5], |item| item)).await;
     assert_eq!(kept, Ok(5));
-    assert_eq!(lines.0.lock().matches("for too long").count(), 1);
+    assert_eq!(log.take().matches("for too long").count(), 1);
 
     let converted = count_read(&[Step::Succeed; 5], |item| Item { receipt: None, ..item });
     assert_eq!(timeout(Duration::from_secs(1), converted).await, Ok(5));
-    assert_eq!(lines.0.lock().matches("does not contain").count(), 1);
+    assert_eq!(log.take().matches("does not contain").count(), 1);
 }
 
 #[test]

@@ -8,14 +8,15 @@ use tokio::time::sleep;
 
 use crate::actor::ActorContext;
 use crate::clock::{Clock as _, TokioClock};
+use crate::test_log::TestLog;
 use crate::{
     ActorCallError, Availability, Backoff, ExitReason, Mailbox, Restart, Strategy, Supervisor,
     WhileRestarting, actor,
 };
 
 use super::{
-    Journal, JournalNote, JournalRun, JournalWrite, MINUTE, SECOND, STEP, STOPPED, Setup, Written,
-    start,
+    Journal, JournalNote, JournalRun, JournalWait, JournalWrite, MINUTE, SECOND, STEP, STOPPED,
+    Setup, Written, start,
 };
 
 const BEGUN: u32 = 1;
@@ -95,6 +96,21 @@ async fn stop_reads_ready_items_up_to_limit_and_all_items_of_draining_source() {
 
         assert!(timed_stop(&setup).await < SECOND / 2);
         assert_eq!(count(&setup.written, 7), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_warns_if_and_only_if_it_cuts_draining_source() {
+    let log = TestLog::install();
+    for (items, handler_time, is_cut) in
+        [(3, STEP, false), (99, STEP * 7, true), (99, SECOND * 3, true)]
+    {
+        let setup = Setup::new().await;
+        let work = move |_| JournalWait { future: Box::pin(sleep(handler_time)) };
+        setup.run(move |cx| drop(cx.forward_and_drain(stream::iter(0..items), work))).await;
+        sleep(STEP / 2).await;
+        timed_stop(&setup).await;
+        assert_eq!(log.take().contains("before it was empty"), is_cut, "{handler_time:?}");
     }
 }
 

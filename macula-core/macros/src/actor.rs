@@ -1,7 +1,7 @@
 //! Code that `#[actor]` adds to an `impl` block.
 
 use proc_macro2::TokenStream;
-use quote::{format_ident, quote, quote_spanned};
+use quote::{ToTokens as _, format_ident, quote, quote_spanned};
 use syn::{Ident, Path};
 
 use crate::hook::{ActorHooks, HookFunction};
@@ -385,14 +385,14 @@ fn guard_function(variant: &Ident, request: &RequestMethod) -> Option<TokenStrea
     let RequestGuard { condition, receiver } = request.guard.as_ref()?;
     let RequestMethod { conditions, type_name, .. } = request;
     let name = guard_name(variant);
-    let parameters =
-        request.fields.iter().enumerate().map(|(index, RequestField { parameter, .. })| {
-            let field = field_of(request, &quote!(_request), index);
-            // Lints report an unused name, and the use of one that begins with an underscore.
-            let usage =
-                (!parameter.to_string().starts_with('_')).then(|| quote!(let _ = #parameter;));
-            quote!(let #parameter = &#field; #usage)
-        });
+    // Only the parameters that the condition may read are bound, because lints report any other.
+    let text = condition.to_token_stream().to_string();
+    let parameters = request.fields.iter().enumerate().filter_map(|(index, field)| {
+        let RequestField { parameter, .. } = field;
+        let value = field_of(request, &quote!(_request), index);
+        text.contains(&parameter.to_string())
+            .then(|| quote!(let #parameter = &#value; let _ = #parameter;))
+    });
 
     Some(quote! {
         #(#conditions)*

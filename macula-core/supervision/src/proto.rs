@@ -27,6 +27,7 @@ mod messages;
 mod restart_intensity;
 mod sequences;
 mod settings;
+mod stop_plan;
 mod stops;
 mod timer;
 
@@ -54,7 +55,7 @@ pub use messages::{
     FailureRow, Input, LifecycleChange, Output, ReportContext, Request, Spec, Target,
 };
 pub(crate) use settings::{ChildWork, GiveUpAction, SupervisorSettings};
-pub(crate) use stops::{StopKind, StopPlan};
+pub(crate) use stop_plan::{StopKind, StopPlan};
 
 /// Time after a kill until a child is reported as stuck. A kill takes effect at the next await;
 /// only code that never awaits outlives it.

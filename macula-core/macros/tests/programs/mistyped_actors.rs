@@ -47,6 +47,6 @@ impl Door {
 
 async fn call(node: Node, door: ActorHandle<Door>, socket: TcpStream) -> Result<()> {
     door.lock().await?; //~ no method named `lock`
-    node.actor::<Link>("link").replace(socket); //~ cannot be sent to another node
+    node.actor::<Link>("link").replace(socket); //~ its trait bounds were not satisfied
     Ok(())
 }

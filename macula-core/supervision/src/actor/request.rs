@@ -56,10 +56,6 @@ pub(super) fn without_caller<A: ActorInterface, R: ActorRequest<A>>(request: R) 
 }
 
 /// Handle that can send the request `R`.
-#[diagnostic::on_unimplemented(
-    message = "`{R}` cannot be sent to another node",
-    note = "derive `Serialize` and `Deserialize` for the parameters and the reply of its method"
-)]
 pub trait RequestSender<R> {
     /// Builder of the call.
     type Call;

@@ -9,6 +9,7 @@ use crate::path::ChildId;
 use crate::policy::Shutdown;
 
 use super::child::{Child, OwnStop, State};
+use super::stop_plan::{StopKind, StopPlan};
 use super::{ChildKey, Phase, SupervisorMachine};
 
 /// Maximum number of children that a dynamic supervisor stops one by one. Later children stop together, before these.
@@ -22,25 +23,6 @@ const SHORT_TURNS_DIVISOR: u32 = 5;
 
 /// Number of short turns that fit into that time, if each child uses its whole turn.
 const SHORT_TURNS_MIN: u32 = 4;
-
-/// Kind of a requested stop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StopKind {
-    /// The child begins no further handler: a sibling has failed, so the work may need actors that are down.
-    Abrupt,
-    /// The child finishes its accepted work, and a restart may follow.
-    Graceful,
-    /// The child finishes its accepted work, and no restart follows.
-    Final,
-}
-
-/// Order to a child to stop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StopPlan {
-    pub(crate) kind: StopKind,
-    /// Time in which a worker may finish its accepted work.
-    pub(crate) finish_within: Duration,
-}
 
 /// The shutdown of a dynamic supervisor.
 impl<P: Clone + Debug> SupervisorMachine<P> {

@@ -113,7 +113,6 @@ impl<A: ActorInterface> Deref for RemoteActor<A> {
     }
 }
 
-#[diagnostic::do_not_recommend]
 impl<A: ActorInterface, R: WireRequest<A>> RequestSender<R> for RemoteActor<A> {
     type Call = RemoteActorCall<A, R>;
 

@@ -73,9 +73,19 @@ impl<'de> Deserializer<'de> for LenientJson<'de> {
         visitor.visit_seq(SeqDeserializer::new(values))
     }
 
+    /// An enum has no empty value, so its field is required.
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        self.0.deserialize_enum(name, variants, visitor)
+    }
+
     serde::forward_to_deserialize_any! {
         i8 i16 i32 i64 u16 u32 f32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple tuple_struct
-        enum identifier ignored_any
+        identifier ignored_any
     }
 }
 

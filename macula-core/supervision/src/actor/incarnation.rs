@@ -237,9 +237,9 @@ impl<A: ActorBehavior> RunningIncarnation<A> {
         self.cx.begin_wanted_stop();
     }
 
-    /// Makes the oldest postponed message that need wait no longer the next one.
+    /// Moves the oldest postponed message whose wait is over to the front of the queue.
     ///
-    /// That includes a message which [`screen`](Self::screen) will drop.
+    /// A wait is also over if [`screen`](Self::screen) will drop the message, so that the message frees its place.
     #[inline]
     fn resume_postponed(&mut self) {
         if self.postponed.is_empty() {

@@ -432,7 +432,7 @@ impl<M> ActorMailbox<M> {
 
     /// Returns true if the next incarnation gets the messages that this one has left.
     ///
-    /// Those that a retiring actor leaves would start it again at once, perhaps without end.
+    /// A retiring actor passes no message on, because that would start the actor again at once, perhaps without end.
     fn keeps_queue(&self) -> bool {
         matches!(self.config.absence, WhileRestarting::Stash(_))
             && self.demand != Some(DemandState::Retiring)

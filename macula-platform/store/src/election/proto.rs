@@ -278,7 +278,7 @@ impl ElectionCandidate {
 
     /// Takes over the lease of an earlier machine, before the first input.
     ///
-    /// That leadership has ended with its driver. As after any other end, its lease is revoked only after `Released`.
+    /// The earlier leadership has ended with its driver. As after any other end, the lease is revoked only after `Released`.
     pub(super) fn take_over(&mut self, now: Instant, AbandonedLease(state): AbandonedLease) {
         match state {
             State::Claiming { lease, .. } => self.release(lease),

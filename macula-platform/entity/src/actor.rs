@@ -25,7 +25,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::address::{EntityAddress, QUEUE_KIND, check_kind};
+use crate::address::{EntityAddress, SYSTEM_KIND, check_kind};
 use crate::config::KindOptions;
 use crate::error::{EntityStoreError, Error};
 use crate::kind::KindRuntime;
@@ -33,7 +33,7 @@ use crate::labels::check::LabelChecker;
 use crate::labels::deploys::withdraw_changed_labels;
 use crate::limits::HOST_INPUTS_MAX;
 use crate::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
-use crate::operator::deletion::absent_queues::PlannedAnswers;
+use crate::operator::deletion::absent_keepers::PlannedAnswers;
 use crate::placement::directory::{TableView, owner_in};
 use crate::proto::host::{self, KindReport, ShardHost};
 use crate::proto::placement::{self, ShardPlacement};
@@ -75,8 +75,8 @@ pub fn host_worker(runtime: &EntityRuntime, version: String) -> Result<ChildSpec
         let parts = &runtime.0.parts;
         let mut host = ShardHost::new(parts.config, read_clocks(), parts.client);
         let node = runtime.clone();
-        host.queue_notes.finder =
-            Some(Box::new(move |entity, notes| node.further_queues(entity, notes)));
+        host.keeper_notes.finder =
+            Some(Box::new(move |entity, notes| node.further_keepers(entity, notes)));
         #[cfg(any(test, feature = "harness"))]
         let host = host.checked(runtime.0.violation.lock().clone());
         let mut placement = ShardPlacement::new(parts.node, version.clone(), parts.config);
@@ -98,7 +98,7 @@ pub fn host_worker(runtime: &EntityRuntime, version: String) -> Result<ChildSpec
 ///
 /// [`Error::Invalid`] for an invalid or reserved name.
 pub fn check_hostable(kind: &str) -> Result<(), Error> {
-    if [HOST_ID, QUEUE_KIND].contains(&kind) {
+    if [HOST_ID, SYSTEM_KIND].contains(&kind) {
         return Err(Error::Invalid(format!("the kind {kind:?} is reserved")));
     }
     check_kind(kind)
@@ -116,7 +116,7 @@ pub fn host_kind(
     supervisor: SupervisorHandle,
 ) -> Option<ChildSpec> {
     // Only code of the program can end the process, so a node that hosts none needs no file.
-    if behavior.policy().has_side_effects {
+    if kind != SYSTEM_KIND {
         runtime.0.trials.open();
     }
 
@@ -144,7 +144,6 @@ fn read_clocks() -> (Instant, Duration) {
 fn kind_inputs(kind: Arc<str>, hosted: &KindRuntime) -> [Input; 3] {
     let settings = host::KindSettings {
         options: hosted.options,
-        policy: hosted.behavior.policy(),
         backoff: hosted.behavior.backoff(),
         has_labels: !hosted.behavior.label_names().is_empty(),
     };
@@ -410,7 +409,7 @@ impl HostEffects {
             host::Output::Publish(topic, body) => {
                 self.runtime.0.parts.publisher.publish(&topic, body);
             }
-            host::Output::NoteQueue(key) => {
+            host::Output::NoteKeeper(key) => {
                 // The host repeats a note that the table does not show.
                 let kv = self.runtime.0.parts.kv.for_new_user();
                 self.tasks.spawn(async move { drop(kv.put(key, "").await) });
@@ -426,7 +425,7 @@ impl HostEffects {
     }
 
     fn commit(&mut self, number: u64, commit: StoreCommit) {
-        let has_queue = commit.fences.iter().any(|(fence, _)| fence.starts_with(QUEUE_KIND));
+        let has_queue = commit.fences.iter().any(|(fence, _)| fence.starts_with(SYSTEM_KIND));
         let counting = has_queue.then(|| self.runtime.clone());
         let time_min_ms = self.runtime.0.commit_time_min_ms.load(Ordering::Relaxed);
         self.use_store(
@@ -460,7 +459,7 @@ impl HostEffects {
         for receiver in receivers {
             if let Ok(owner) = owner_in(&view, &receiver) {
                 by_owner.entry(owner.node).or_default().push(receiver);
-            } else if receiver.is_queue()
+            } else if receiver.is_keeper()
                 && let Some(answer) = self.answers.plan(&self.runtime, receiver)
             {
                 self.tasks.spawn(answer);

@@ -8,14 +8,12 @@ use macula_core::path::{self, ChildId};
 use macula_platform_store::kv::{row_access_name, row_access_pattern};
 use serde::{Deserialize, Deserializer, Serialize, de};
 
+use crate::config::KindClass;
 use crate::error::Error;
 use crate::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
 
-/// Kind whose entities are the queues of jobs.
-///
-/// A host learns what queues need from their [policy](crate::EntityBehavior::policy). The name decides only what a node does
-/// without hosting the kind: it checks a repair, and refuses a follower.
-pub const QUEUE_KIND: &str = "macula-jobs";
+/// Name of the system kind, whose entities are the keepers.
+pub const SYSTEM_KIND: &str = "macula-jobs";
 
 /// Kind and id of an entity. Its text is `KIND/ID`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, derive_more::Display)]
@@ -79,9 +77,13 @@ impl EntityAddress {
         self.id.split_once('/').map_or("", |(tenant, _)| tenant)
     }
 
-    /// Returns true for a queue of jobs, which refuses followers and most repairs.
-    pub(crate) fn is_queue(&self) -> bool {
-        self.kind() == QUEUE_KIND
+    pub(crate) fn class(&self) -> KindClass {
+        if self.is_keeper() { KindClass::System } else { KindClass::Program }
+    }
+
+    /// Returns true for an entity of the system kind.
+    pub(crate) fn is_keeper(&self) -> bool {
+        self.kind() == SYSTEM_KIND
     }
 
     pub(crate) const fn shard(&self) -> &ShardId {

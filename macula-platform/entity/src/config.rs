@@ -47,28 +47,36 @@ impl Default for KindOptions {
     }
 }
 
-/// Options of a kind that the framework sets, and no program can.
+/// Class of a kind, from which follows how a host treats its turns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct KindPolicy {
-    /// True if a handler may act outside of its commit, or end the process. A message or a reminder then starts only on a
-    /// committed record, and crashes are counted.
-    pub has_side_effects: bool,
-    /// True if the handlers use rows beside the record directly, and not through collections. They then keep each turn within one
-    /// commit, and compute its growth.
-    pub has_own_rows: bool,
-    /// True if a full store takes each commit that does not make those rows grow, so that they can be worked off.
-    pub works_in_full_store: bool,
-    /// True if a turn sees the sender of its message, and may handle the messages behind it too. The host then reads larger pages
-    /// of the inbox.
-    pub batches_messages: bool,
+pub(crate) enum KindClass {
+    /// The handlers are code of the program.
+    Program,
+    /// The handlers are part of Macula. Only the system kind has this class.
+    System,
 }
 
-impl KindPolicy {
-    /// Policy of the kinds whose handlers are code of the program.
-    pub(crate) const PROGRAM: Self = Self {
-        has_side_effects: true,
-        has_own_rows: false,
-        works_in_full_store: false,
-        batches_messages: false,
-    };
+impl KindClass {
+    /// Returns true if a handler may act outside of its commit, or end the process. A message or a reminder then starts only on a
+    /// committed record, and crashes are counted.
+    pub(crate) const fn has_side_effects(self) -> bool {
+        matches!(self, Self::Program)
+    }
+
+    /// Returns true if the handlers use rows beside the record directly, and not through collections. They then keep each turn
+    /// within one commit, and compute its growth.
+    pub(crate) const fn has_own_rows(self) -> bool {
+        matches!(self, Self::System)
+    }
+
+    /// Returns true if a full store takes each commit that does not make those rows grow, so that they can be worked off.
+    pub(crate) const fn works_in_full_store(self) -> bool {
+        matches!(self, Self::System)
+    }
+
+    /// Returns true if a turn sees the sender of its message, and may handle the messages behind it too. The host then reads
+    /// larger pages of the inbox.
+    pub(crate) const fn batches_messages(self) -> bool {
+        matches!(self, Self::System)
+    }
 }

@@ -79,7 +79,7 @@ pub use collection::{
 };
 #[doc(hidden)]
 pub use compat::{EntityJob, JobActions, JobOutcome};
-pub use config::{Config, KindOptions, KindPolicy};
+pub use config::{Config, KindOptions};
 pub use error::{EntityStoreError, Error};
 pub use label_value::{LabelValue, StateLabels};
 pub use labels::query::{LabelPage, LabelQuery, LabelRow, find_by_label};
@@ -111,12 +111,12 @@ pub use wire::repair::EntityRepair;
 pub use wire::{EntityMessage, STATE_REQUEST};
 #[doc(hidden)]
 pub use {
-    address::{QUEUE_KIND, check_identifier, check_name},
+    address::{SYSTEM_KIND, SYSTEM_KIND as QUEUE_KIND, check_identifier, check_name},
     client::follow::EncodedFollower,
     collection::{decode_for_projection, locate_log, with_references},
     collection::{forget_stored_entries, keep_stored_entries, noticing_entries},
     job_output::{read_job_output, serve_job_output},
-    operator::deletion::absent_queues::answer_for_queue,
+    operator::deletion::absent_keepers::answer_for_queue,
     operator::projections::{ProjectionName, embedded_projections},
     operator::unhosted_call::UnhostedCall,
     projection::{EncodedChange, LogLocation, Projection, ProjectionHandler},
@@ -126,8 +126,8 @@ pub use {
     state_version::VersionedState,
     turn::InboxOrigin,
     wire::erasure::{
-        CANCEL_JOB_PREFIX, DETACHED_JOB_REQUEST, ERASE_JOBS_REQUEST, ERASURE_RECEIPT,
-        ErasureReceipt, QueueSenders,
+        CANCEL_JOB_PREFIX, DETACHED_JOB_REQUEST, ERASE_ITEMS_REQUEST as ERASE_JOBS_REQUEST,
+        ERASURE_RECEIPT, ErasureReceipt, QueueSenders,
     },
     wire::{FOLLOW_REQUEST, IDLE_QUEUE_REQUEST, RELABEL_REQUEST},
     worker_holds::WorkerHold,

@@ -5,5 +5,5 @@
 pub(crate) mod capabilities;
 pub(crate) mod complete_labels;
 pub(crate) mod directory;
-pub(crate) mod kind_queues;
+pub(crate) mod keeper_notes;
 pub(crate) mod table;

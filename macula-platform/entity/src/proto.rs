@@ -55,7 +55,7 @@ impl EntityNode {
     /// Tells the host the facts that it needs from a new table.
     fn describe_cluster(&mut self, now: Instant, table: &PlacementTable) {
         self.host.handle(now, host::Input::OutdatedHost(table.outdated_host()));
-        self.host.handle(now, host::Input::Queues(table.queues.clone()));
+        self.host.handle(now, host::Input::KeeperNotes(table.keeper_notes.clone()));
         self.host.handle(now, host::Input::Processes(KindProcesses::in_table(table)));
 
         let is_embedded = table.marker.as_ref().is_some_and(|(marker, _)| marker.name == EMBEDDED);

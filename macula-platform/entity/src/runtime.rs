@@ -6,9 +6,9 @@
 pub(crate) mod batch;
 pub(crate) mod condition;
 pub(crate) mod followed;
+mod keeper_list;
 pub(crate) mod missed;
 pub(crate) mod pacers;
-mod queue_list;
 pub(crate) mod session;
 
 use std::collections::BTreeMap;
@@ -30,13 +30,13 @@ use macula_platform_store::kv::{self, Kv};
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 
-use crate::address::{EntityAddress, EntityAddressInternals as _, QUEUE_KIND};
+use crate::address::{EntityAddress, EntityAddressInternals as _, SYSTEM_KIND};
 use crate::config::Config;
 use crate::error::Error;
 use crate::kind::KindRuntime;
 use crate::kind::trials::StateTrials;
 use crate::placement::directory::{self, PlacementDirectory};
-use crate::placement::kind_queues::KindQueues;
+use crate::placement::keeper_notes::KeeperNotes;
 use crate::placement::table::PlacementTable;
 use crate::proto;
 use crate::proto::host::KindReport;
@@ -48,9 +48,9 @@ use batch::outbox::CallOutboxes;
 use batch::served::ServedBatches;
 use condition::{HostCondition, HostObstacle, HostOperation};
 use followed::FollowedEntities;
+use keeper_list::KeeperListCache;
 use missed::MissedNotices;
 use pacers::CallPacers;
-use queue_list::SenderListCache;
 use session::CallSessions;
 
 /// Receiver of the messages that entities publish.
@@ -108,7 +108,7 @@ pub(crate) struct Shared {
     /// Lock for changes of queues without a host, which would otherwise take each other's epochs away.
     pub(crate) unhosted_changes: tokio::sync::Mutex<()>,
     pub(crate) job_output: RwLock<Option<Arc<dyn JobOutputSource>>>,
-    queue_list: SenderListCache,
+    keeper_list: KeeperListCache,
     pub(crate) outboxes: CallOutboxes,
     pub(crate) batches: ServedBatches,
     pub(crate) pacers: CallPacers,
@@ -232,7 +232,7 @@ impl EntityRuntimeInternals for EntityRuntime {
             job_serial: SeededRng::from_seed(parts.client).next_u64().into(),
             unhosted_changes: tokio::sync::Mutex::default(),
             job_output: RwLock::default(),
-            queue_list: SenderListCache::default(),
+            keeper_list: KeeperListCache::default(),
             outboxes: CallOutboxes::default(),
             batches: ServedBatches::new(parts.client),
             pacers: CallPacers::default(),
@@ -353,7 +353,7 @@ impl EntityRuntimeInternals for EntityRuntime {
         let writes = self.0.queue_writes.load(Ordering::Acquire);
         let claims = self.0.directory.claims_digest(self.0.parts.node);
         // Until the host has reported a shard, a read of its queues finds none.
-        let reported = self.0.reports.lock().get(QUEUE_KIND).map_or(0, |report| report.shards);
+        let reported = self.0.reports.lock().get(SYSTEM_KIND).map_or(0, |report| report.shards);
         claims.rotate_left(32) ^ (writes << 8) ^ reported as u64
     }
 
@@ -385,11 +385,11 @@ impl EntityRuntime {
         self.0.parts.stores.open_marked(&marker).await.map(Some)
     }
 
-    /// Makes sure that this node has a recent [list of the queues](queue_list). Each final deletion needs one before it begins.
-    pub(crate) async fn list_queues(&self, table: &PlacementTable) -> Result<(), Error> {
+    /// Makes sure that this node has a recent [list of the queues](keeper_list). Each final deletion needs one before it begins.
+    pub(crate) async fn list_keepers(&self, table: &PlacementTable) -> Result<(), Error> {
         let Some((marker, chosen)) = &table.marker else { return Ok(()) };
-        let list = &self.0.queue_list;
-        if self.check_kind_access(QUEUE_KIND).is_err() {
+        let list = &self.0.keeper_list;
+        if self.check_kind_access(SYSTEM_KIND).is_err() {
             list.abandon();
             return Ok(());
         }
@@ -404,25 +404,25 @@ impl EntityRuntime {
 
     /// Returns true if the rules of the voters deny this node the queues. The error of a store does not tell that.
     async fn do_voters_deny_queues(&self) -> bool {
-        let states = format!("{HOSTED_ROWS}{}", rows::states(QUEUE_KIND));
+        let states = format!("{HOSTED_ROWS}{}", rows::states(SYSTEM_KIND));
         let read = self.0.parts.kv.for_new_user().prefix(states).next().await;
         matches!(read, Err(kv::Error::Forbidden(_)))
     }
 
-    /// As [`list_queues`](Self::list_queues), for a host, which follows the placement.
-    pub(crate) async fn list_queues_as_host(&self) -> Result<(), Error> {
+    /// As [`list_keepers`](Self::list_keepers), for a host, which follows the placement.
+    pub(crate) async fn list_keepers_as_host(&self) -> Result<(), Error> {
         let table = self.0.directory.view()?;
-        self.list_queues(&table).await
+        self.list_keepers(&table).await
     }
 
     /// Returns the queues that the deletion of an entity asks beside those in its record.
-    pub(crate) fn further_queues(
+    pub(crate) fn further_keepers(
         &self,
         entity: &EntityAddress,
-        notes: &KindQueues,
+        notes: &KeeperNotes,
     ) -> Vec<EntityAddress> {
         // Without the right to a queue, the store would refuse the whole commit, and so each deletion in the kind.
-        let queues = self.0.queue_list.queues_of(entity, notes).into_iter();
+        let queues = self.0.keeper_list.keepers_of(entity, notes).into_iter();
         queues.filter(|queue| self.check_access(queue).is_ok()).collect()
     }
 

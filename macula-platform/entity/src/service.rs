@@ -113,7 +113,7 @@ fn prepare(runtime: &EntityRuntime, caller: &Caller, call: &mut CallAttempt) -> 
         call.message = message.map_err(|error| Error::Invalid(error.to_string()))?;
         call.follower = Some(caller.node().into());
         call.check()?;
-        if call.is_repair() || (call.to.is_queue() && call.message.name != IDLE_QUEUE_REQUEST) {
+        if call.is_repair() || (call.to.is_keeper() && call.message.name != IDLE_QUEUE_REQUEST) {
             return Err(Error::Invalid("repairs and queues cannot be followed".to_owned()));
         }
     }
@@ -146,7 +146,7 @@ fn is_final_deletion(call: &CallAttempt) -> bool {
 
 /// Reads the queues for a final deletion, because the host cannot wait for the store when it begins one.
 async fn prepare_deletion(runtime: &EntityRuntime) -> Result<(), Response> {
-    runtime.list_queues_as_host().await.map_err(|error| Response::Retry {
+    runtime.list_keepers_as_host().await.map_err(|error| Response::Retry {
         reason: format!("its owner cannot read the list of queues: {error}"),
         may_have_run: false,
     })

@@ -13,7 +13,7 @@ use macula_core::supervision::Backoff;
 use tokio::sync::oneshot;
 
 use crate::address::{EntityAddress, check_name};
-use crate::config::KindPolicy;
+use crate::compat::texts::too_many_messages;
 use crate::error::Error;
 use crate::label_value::{EntityLabels, LabelValue, StateLabels};
 use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, WIDE_MESSAGES_MAX, millis};
@@ -40,11 +40,6 @@ pub trait EntityBehavior: Debug + Send + Sync {
     /// Returns bytes that are equal for all encodings of a request; `None` if the handlers cannot decode it.
     fn normal_form(&self, _request: &EntityMessage) -> Option<Vec<u8>> {
         None
-    }
-
-    /// Returns how the host treats the turns of the kind.
-    fn policy(&self) -> KindPolicy {
-        KindPolicy::PROGRAM
     }
 
     /// Returns the delays between the attempts of a message or a reminder that fails.
@@ -134,7 +129,7 @@ pub struct EntityTurn {
     pub barrier: CommitBarrier,
     /// The encoded user of a call, if it has one.
     pub user: Option<Arc<str>>,
-    /// The rows of a queue, or of an entity with collections.
+    /// The rows of a keeper, or of an entity with collections.
     #[doc(hidden)]
     pub rows: Option<Arc<OwnRows>>,
     /// Number of further collections that can get rows. Others keep their entries in the state.
@@ -142,7 +137,7 @@ pub struct EntityTurn {
     /// True if a host up to release 0.4.0 has created or stored the state.
     #[doc(hidden)]
     pub has_earlier_state: bool,
-    /// The origin of a message, if its kind [batches messages](KindPolicy::batches_messages).
+    /// The origin of a message, if its kind batches messages.
     #[doc(hidden)]
     pub origin: Option<Box<InboxOrigin>>,
     /// Messages that directly follow this one, and have its name: the keys of their rows, and their bodies.
@@ -153,7 +148,7 @@ pub struct EntityTurn {
 }
 
 impl EntityTurn {
-    /// Returns the origins and bodies of the next messages with the same name, which a queue may handle in this turn too.
+    /// Returns the origins and bodies of the next messages with the same name, which a keeper may handle in this turn too.
     #[doc(hidden)]
     pub fn further_messages(&self) -> impl Iterator<Item = (InboxOrigin, &Bytes)> {
         self.further.iter().map_while(|(key, body)| Some((InboxOrigin::of_key(key)?, body)))
@@ -250,6 +245,8 @@ pub struct TurnActions {
     /// True if the request deletes its entity finally.
     pub(crate) deletes: bool,
     pub(crate) messages: Vec<(EntityAddress, EntityMessage)>,
+    /// Receivers of those messages that bring a keeper an item of this entity.
+    pub(crate) keepers: BTreeSet<EntityAddress>,
     pub(crate) publications: Vec<(String, Bytes)>,
     /// Labels after the request, if they were derived again.
     pub(crate) labels: Option<StateLabels>,
@@ -267,10 +264,10 @@ pub struct TurnActions {
 }
 
 impl TurnActions {
-    /// Returns the empty actions of a queue's turn, which may be [wide](RowActions::is_wide).
+    /// Returns the empty actions of a keeper's turn, which may be [wide](RowActions::is_wide).
     #[doc(hidden)]
     #[must_use]
-    pub fn of_queue(is_wide: bool) -> Self {
+    pub fn of_keeper(is_wide: bool) -> Self {
         Self { is_wide, ..Self::default() }
     }
 
@@ -348,9 +345,7 @@ impl TurnActions {
         let len = bodies.sum::<usize>() + message.body.len();
         let count_max = if self.is_wide { WIDE_MESSAGES_MAX } else { MESSAGES_MAX };
         if self.messages.len() == count_max || len > REQUEST_LEN_MAX {
-            return Err(Error::Invalid(format!(
-                "a request may send {count_max} messages and jobs with {REQUEST_LEN_MAX} bytes in total: send the rest from a reminder"
-            )));
+            return Err(too_many_messages(count_max));
         }
         self.messages.push((to, message));
         Ok(())

@@ -237,7 +237,7 @@ impl CallAttempt {
 
     /// Returns false for the calls that go on in an overload: those of handlers, workers, followers and operators.
     pub(crate) fn can_be_deferred(&self) -> bool {
-        self.chain.is_empty() && !self.to.is_queue() && !self.is_idempotent() && !self.is_repair()
+        self.chain.is_empty() && !self.to.is_keeper() && !self.is_idempotent() && !self.is_repair()
     }
 
     /// Returns the length of the address, the key, the user and the message.

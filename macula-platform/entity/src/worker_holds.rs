@@ -12,7 +12,7 @@ use macula_platform_store::kv::limits::PLACEMENT;
 use macula_platform_store::kv::{self, Kv, StoreClientInternals as _};
 use tokio::time::sleep;
 
-use crate::address::QUEUE_KIND;
+use crate::address::SYSTEM_KIND;
 use crate::error::Error;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 
@@ -36,7 +36,7 @@ impl WorkerHold {
     ///
     /// [`Error::Forbidden`] without the right to all queues, or another [`Error`] if the voters do not respond.
     pub async fn take(runtime: &EntityRuntime, worker: u64) -> Result<Self, Error> {
-        runtime.check_kind_access(QUEUE_KIND)?;
+        runtime.check_kind_access(SYSTEM_KIND)?;
         let kv = client(runtime);
 
         // Each lease has its own key, so that the late write of an earlier hold cannot replace this one.
@@ -92,5 +92,5 @@ fn client(runtime: &EntityRuntime) -> Kv {
 
 /// Returns the prefix of the keys of all holds.
 pub(crate) fn prefix() -> String {
-    format!("{PLACEMENT}kinds/{QUEUE_KIND}/hold/")
+    format!("{PLACEMENT}kinds/{SYSTEM_KIND}/hold/")
 }

@@ -10,7 +10,7 @@ use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
     EntityBehavior, EntityInstance, EntityRuntime, EntityRuntimeInternals as _, EntityTurn, Error,
-    KindPolicy, OwnRows, QUEUE_KIND, RowActions, TurnOutcome, WorkerHold,
+    OwnRows, QUEUE_KIND, RowActions, TurnOutcome, WorkerHold,
 };
 
 use crate::arrival;
@@ -31,16 +31,6 @@ impl EntityBehavior for QueueBehavior {
         let entities = self.0.clone();
         let owner = QueueOwner::new(Arc::new(move |address| entities.check_access(address)));
         Box::new(QueueInstance { owner, further_max: usize::MAX, entities: self.0.clone() })
-    }
-
-    /// The owner runs no code of the program, and stores each job as a row. Workers can empty a queue in a full store.
-    fn policy(&self) -> KindPolicy {
-        KindPolicy {
-            has_side_effects: false,
-            has_own_rows: true,
-            works_in_full_store: true,
-            batches_messages: true,
-        }
     }
 
     /// Returns short delays, because a job of an entity waits in this way while the queue is full.

@@ -448,7 +448,7 @@ impl QueueOwner {
             window,
             rows: QueueRowView::with_cache(mem::take(&mut self.cache)),
             moves: VecDeque::new(),
-            actions: TurnActions::of_queue(is_wide),
+            actions: TurnActions::of_keeper(is_wide),
             signals: TurnSignals::default(),
             keeps_results: true,
             results: txn::UnwrittenResults::default(),

@@ -29,6 +29,7 @@ use crate::turn::{
     unchecked_labels,
 };
 use crate::wire::RELABEL_REQUEST;
+use crate::wire::erasure::note_keepers;
 
 /// Shortest delay before a request to the supervisor is repeated.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
@@ -175,8 +176,9 @@ impl EntityActor {
                 labels => labels?,
             });
         }
+        note_keepers(&mut outcome.actions);
         if outcome.actions.deletes {
-            Box::pin(self.runtime.list_queues_as_host()).await?;
+            Box::pin(self.runtime.list_keepers_as_host()).await?;
         }
         Ok(outcome)
     }

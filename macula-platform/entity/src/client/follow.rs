@@ -120,7 +120,7 @@ impl ViewReader {
     fn interval(&self) -> Duration {
         // The reply of a program may depend on the clock, which causes no notice.
         let to = &self.attempt.to;
-        if self.contact.is_none() || !to.is_queue() {
+        if self.contact.is_none() || !to.is_keeper() {
             return FOLLOW_INTERVAL;
         }
 

@@ -16,11 +16,10 @@ use macula_platform_raft::harness::{From, LATENCY};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use crate::address::SYSTEM_KIND;
 use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, WIDE_COMMIT_ROWS_MAX};
 use crate::wire::Request;
-use crate::{
-    EntityStore, EntityStoreError, QUEUE_KIND, RowPage, StoreCommit, StoreFuture, StorePartition,
-};
+use crate::{EntityStore, EntityStoreError, RowPage, StoreCommit, StoreFuture, StorePartition};
 
 /// Faults that the stores and the ports of all nodes draw.
 #[derive(Debug)]
@@ -293,7 +292,7 @@ impl EntityStore for FaultyStore {
             self.1.lock().invalid_commit = Some(format!("several partitions in {commit:?}"));
         }
 
-        let is_of_queue = matches!(&*commit.fences, [(fence, _)] if fence.starts_with(QUEUE_KIND));
+        let is_of_queue = matches!(&*commit.fences, [(fence, _)] if fence.starts_with(SYSTEM_KIND));
         let is_wide = is_of_queue && self.takes_wide_commits();
         let rows_max = if is_wide { WIDE_COMMIT_ROWS_MAX } else { COMMIT_ROWS_MAX };
         let keys: BTreeSet<_> = commit.writes.iter().map(|(key, _)| key).collect();

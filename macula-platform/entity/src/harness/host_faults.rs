@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::{
-    EntityAddress, EntityBehavior, EntityInstance, EntityStore, EntityStoreError, Error,
-    KindPolicy, RowPage, StoreCommit, StoreFuture,
+    EntityAddress, EntityBehavior, EntityInstance, EntityStore, EntityStoreError, Error, RowPage,
+    StoreCommit, StoreFuture,
 };
 
 pub const ALL_OPERATIONS: &str = "id acquire get range commit";
@@ -74,10 +74,6 @@ impl<S: EntityStore> EntityStore for WithFaults<Arc<S>> {
 }
 
 impl EntityBehavior for WithFaults<Box<dyn EntityBehavior>> {
-    fn policy(&self) -> KindPolicy {
-        self.0.policy()
-    }
-
     fn backoff(&self) -> Backoff {
         self.0.backoff()
     }

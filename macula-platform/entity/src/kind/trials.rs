@@ -82,7 +82,7 @@ impl StateTrials {
         state: &Bytes,
     ) -> Result<(), Error> {
         let needs_trial = self.file.lock().as_ref().is_some_and(|file| file.needs_trial(address));
-        if !needs_trial || !behavior.policy().has_side_effects {
+        if !needs_trial || !address.class().has_side_effects() {
             return Ok(());
         }
 

@@ -24,7 +24,7 @@ pub(super) async fn delete_damaged_rows(
     repair: &EntityRepair,
 ) -> Result<bool, Error> {
     let is_deletion = matches!(repair, EntityRepair::Delete | EntityRepair::Erase);
-    if !repair.overwrites_state() || (address.is_queue() && !is_deletion) {
+    if !repair.overwrites_state() || (address.is_keeper() && !is_deletion) {
         return Ok(false);
     }
 
@@ -119,7 +119,7 @@ async fn damaged_keys(
     if is_record_damaged {
         for_each_row(store, rows::own_rows(address), |key, _| keys.push(key.to_owned())).await?;
     }
-    if is_record_damaged && address.is_queue() {
+    if is_record_damaged && address.is_keeper() {
         keys.push(rows::state(address));
     }
     Ok(keys)

@@ -2,7 +2,7 @@
 //!
 //! A deletion stores no plan. The entities that are left say what remains to be done, so a repetition continues an interrupted one.
 
-pub(crate) mod absent_queues;
+pub(crate) mod absent_keepers;
 mod earlier_copy;
 mod run;
 mod search;

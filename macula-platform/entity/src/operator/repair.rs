@@ -46,7 +46,7 @@ impl EntityRuntime {
         check_known(self, address.kind()).await?;
 
         let was_damaged = Box::pin(delete_damaged_rows(self, address, &repair)).await?;
-        if was_damaged && address.is_queue() {
+        if was_damaged && address.is_keeper() {
             return Ok(1);
         }
 
@@ -57,7 +57,7 @@ impl EntityRuntime {
             EntityRepair::ReplaceState(state) if state.len() > RECORD_LEN_MAX => {
                 return Err(too_long(state.len()));
             }
-            repair if address.is_queue() && repair != EntityRepair::Retry => {
+            repair if address.is_keeper() && repair != EntityRepair::Retry => {
                 return Err(Error::Invalid(format!(
                     "{address} is a queue, and this repair would lose its jobs: use `macula job`"
                 )));
@@ -236,7 +236,7 @@ async fn repair_rows(
     record.prune(now_ms);
     record.prune_failures();
     // Only a host notes the queues of the record for its kind.
-    if record.obsolete_ms().is_some_and(|at_ms| at_ms <= now_ms) && !record.has_used_queues() {
+    if record.obsolete_ms().is_some_and(|at_ms| at_ms <= now_ms) && !record.has_keepers() {
         record.clear_history();
     }
     let len = record.data_len() + record.replies_len();

@@ -41,13 +41,13 @@ pub(super) async fn erase_rows(
     let mut record = decoded.unwrap_or_default();
 
     // An earlier record of the entity may have named these queues.
-    Box::pin(runtime.list_queues(table)).await?;
-    for queue in runtime.further_queues(address, &table.queues) {
-        record.note_queue(queue.id());
+    Box::pin(runtime.list_keepers(table)).await?;
+    for queue in runtime.further_keepers(address, &table.keeper_notes) {
+        record.note_keeper(queue.id());
     }
 
     let page = read_inbox(store, address, rows::inbox(address)).await?;
-    if row.is_none() && page.rows.is_empty() && !record.has_used_queues() {
+    if row.is_none() && page.rows.is_empty() && !record.has_keepers() {
         return Ok(0);
     }
 

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::capabilities::OutdatedHost;
 use super::table::{COPY_KEY, KindTable, PlacementTable, ShardClaim};
-use crate::address::{EntityAddress, QUEUE_KIND};
+use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::error::Error;
 use crate::limits::millis;
 
@@ -305,7 +305,7 @@ async fn publish_changes(
     view: &watch::Sender<TableView>,
 ) {
     drop(view.send_replace(Ok(Arc::new(table.clone()))));
-    let holds = format!("{PLACEMENT}kinds/{QUEUE_KIND}/hold/");
+    let holds = format!("{PLACEMENT}kinds/{SYSTEM_KIND}/hold/");
     while let Ok(events) = watch.request(true).await {
         if events.iter().any(|event| !event.key.starts_with(holds.as_bytes())) {
             apply(&mut table, &events);

@@ -7,7 +7,7 @@
 //! | `kinds/KIND/host/NODE` | version of the host, whether it leaves, and why | that of the host |
 //! | `kinds/KIND/shard/NUMBER` | the owner | that of the owner |
 //! | `kinds/KIND/labels` | the labels whose rows are complete | none |
-//! | `kinds/KIND/queue/SCOPE/NAME` | none: the queue may have [jobs without a record](super::kind_queues) | none |
+//! | `kinds/KIND/queue/SCOPE/NAME` | none: the queue may have [jobs without a record](super::keeper_notes) | none |
 //! | `kinds/KIND/projection/NAME` | the stamp by which a projection notices the restore of a database. The table skips it | none |
 //! | `kinds/macula-jobs/hold/WORKER/LEASE` | none: a worker of jobs lives. The table skips these keys | its own |
 
@@ -21,7 +21,7 @@ use macula_platform_store::kv::command::{KeyValue, LeaseId, Revision};
 use macula_platform_store::kv::limits::PLACEMENT;
 use serde::{Deserialize, Serialize};
 
-use super::kind_queues::{KindQueues, NotedQueue};
+use super::keeper_notes::{KeeperNote, KeeperNotes};
 use crate::address::ShardId;
 use crate::limits::SHARDS;
 use crate::wire::StoreMarker;
@@ -41,7 +41,7 @@ pub(crate) struct PlacementTable {
     pub(crate) kinds: BTreeMap<Arc<str>, KindTable>,
     /// Complete labels of each kind that has any.
     pub(crate) labels: BTreeMap<Arc<str>, CompleteLabels>,
-    pub(crate) queues: KindQueues,
+    pub(crate) keeper_notes: KeeperNotes,
     /// The latest moves, the oldest first.
     pub(crate) moves: VecDeque<ShardMove>,
 }
@@ -199,8 +199,8 @@ impl PlacementTable {
                 None => drop(self.labels.remove(*kind)),
             },
             ["kinds", kind, "queue", scope, name @ ..] => {
-                if let Some(note) = NotedQueue::parse(scope, name.join("/")) {
-                    self.queues.apply(kind, note, item.is_some());
+                if let Some(note) = KeeperNote::parse(scope, name.join("/")) {
+                    self.keeper_notes.apply(kind, note, item.is_some());
                 }
             }
             ["kinds", kind, "host", node] => {

@@ -46,6 +46,7 @@ mod followers;
 mod inbox;
 #[cfg(any(test, feature = "harness"))]
 pub(crate) mod invariants;
+mod keeper_notes;
 mod kinds;
 mod large_states;
 pub(super) mod lifecycle;
@@ -56,7 +57,6 @@ mod outcome;
 mod overflow;
 pub(super) mod problems;
 mod processes;
-mod queue_notes;
 mod quota;
 mod reply_quota;
 mod shards;
@@ -86,11 +86,11 @@ use backlog::HostBacklog;
 use clock::{ClockStep, HostClock};
 use commit_queue::CommitQueue;
 use followers::FollowerNodes;
+use keeper_notes::HostKeeperNotes;
 use kinds::HostedKinds;
 use large_states::LargeStates;
 use occupancy::{EntityOccupancy, NumberSequence};
 use problems::EntityProblems;
-use queue_notes::HostQueueNotes;
 use quota::TenantQuotas;
 use shards::OwnedShards;
 use suspects::CrashSuspects;
@@ -134,7 +134,7 @@ pub(crate) struct ShardHost {
     process: u64,
     kinds: HostedKinds,
     outdated_host: Option<OutdatedHost>,
-    pub(crate) queue_notes: HostQueueNotes,
+    pub(crate) keeper_notes: HostKeeperNotes,
     /// True for the embedded store, which shows only commits that a majority has.
     is_embedded: bool,
     /// Last error of an operation that calls wait for.
@@ -178,7 +178,7 @@ impl ShardHost {
             process,
             kinds: HostedKinds::default(),
             outdated_host: None,
-            queue_notes: HostQueueNotes::default(),
+            keeper_notes: HostKeeperNotes::default(),
             is_embedded: false,
             store_error: None,
             shards: OwnedShards::default(),
@@ -355,7 +355,7 @@ impl Machine for ShardHost {
             Input::Projections(kind, keys) => self.kinds.set_projections(kind, keys),
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::OutdatedHost(host) => self.outdated_host = host,
-            Input::Queues(queues) => self.queue_notes.stored = queues,
+            Input::KeeperNotes(notes) => self.keeper_notes.stored = notes,
             Input::Store { is_embedded } => self.is_embedded = is_embedded,
             Input::Partitioned(is_partitioned) => self.commits.set_partitioned(is_partitioned),
             Input::Processes(processes) => self.set_processes(now, processes),

@@ -59,9 +59,9 @@ pub(crate) struct EntityRecord {
     once: BTreeMap<String, KeyedReply>,
     /// Stamp of the last message that the entity has sent.
     stamp: u64,
-    /// Queues to which the entity has sent jobs since its last deletion.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    queues: BTreeSet<String>,
+    /// Ids of the keepers to which the entity has sent items since its last deletion.
+    #[serde(rename = "queues", skip_serializing_if = "BTreeSet::is_empty")]
+    keepers: BTreeSet<String>,
     /// Time of the last final deletion.
     #[serde(skip_serializing_if = "Option::is_none")]
     deleted_ms: Option<u64>,
@@ -151,10 +151,10 @@ impl EntityRecord {
         (*self != Self::default()).then(|| encode(self))
     }
 
-    /// Returns true if a host up to release 0.3.0 would damage the entity. In a queue, it would drop priorities and cancellations.
+    /// Returns true if a host up to release 0.3.0 would damage the entity. It would drop a part of each keeper's state.
     fn is_extended(&self, address: &EntityAddress) -> bool {
-        let is_queue = address.is_queue() && self.state.is_some();
-        is_queue
+        let is_keeper = address.is_keeper() && self.state.is_some();
+        is_keeper
             || !self.rows.is_empty()
             || self.state.as_deref().is_some_and(VersionedState::is_tagged)
             || self.is_being_deleted()

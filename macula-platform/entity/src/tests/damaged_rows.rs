@@ -11,7 +11,7 @@ use crate::limits::RECORD_LEN_MAX;
 use crate::rows::record::failures::{EntityWork, WorkFailure};
 use crate::rows::record::{EntityRecord, encode};
 use crate::wire::{CallAttempt, EntityCallId};
-use crate::{EntityAddress, EntityRepair, EntityRequest, Error, QUEUE_KIND, rows};
+use crate::{EntityAddress, EntityRepair, EntityRequest, Error, SYSTEM_KIND, rows};
 
 const REPLY_KEY: &str = "reply/account/a\tonce/key";
 
@@ -103,7 +103,7 @@ async fn refused_replacement_of_a_damaged_record_deletes_nothing() {
 #[tokio::test(start_paused = true)]
 async fn queue_with_a_damaged_record_is_deleted_with_its_jobs() {
     let cluster = AccountCluster::of(1).await;
-    let queue = EntityAddress::new(QUEUE_KIND, "mail").unwrap();
+    let queue = EntityAddress::new(SYSTEM_KIND, "mail").unwrap();
     let jobs = (0..300).map(|id| format!("{}{id}", rows::own_rows(&queue)));
     let keys = jobs.chain([rows::state(&queue)]);
     cluster.memory.rows.lock().extend(keys.map(|key| (key, "junk".into())));

@@ -16,7 +16,7 @@ use super::shelf::{ShelfOp, run_ops};
 use crate::harness::SimulatedCluster;
 use crate::placement::table::{VersionStart, host_key, shard_key};
 use crate::{
-    EntityRepair, EntityRuntimeInternals as _, Error, HostObstacle, QUEUE_KIND, WorkerHold,
+    EntityRepair, EntityRuntimeInternals as _, Error, HostObstacle, SYSTEM_KIND, WorkerHold,
 };
 
 /// Number of the node whose keys stand for an outdated host.
@@ -69,7 +69,7 @@ fn assert_names_host(text: &impl ToString) {
 
 #[tokio::test(start_paused = true)]
 async fn host_takes_no_shards_until_the_lease_of_an_outdated_host_has_ended() {
-    for (kind, offer) in [(KIND, OFFER_OF_0_2), (KIND, OFFER_OF_0_3), (QUEUE_KIND, OFFER_OF_0_3)] {
+    for (kind, offer) in [(KIND, OFFER_OF_0_2), (KIND, OFFER_OF_0_3), (SYSTEM_KIND, OFFER_OF_0_3)] {
         let mut cluster = AccountCluster::of(0).await;
         cluster.add_offer(kind, &offer).await;
         let number = cluster.add_host().await;
@@ -134,7 +134,7 @@ async fn working_hosts_leave_no_shard_to_an_outdated_host_that_joins_later() {
 async fn deletions_copies_and_holds_are_refused_beside_an_outdated_host() {
     let mut cluster = AccountCluster::of(1).await;
     call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
-    cluster.add_outdated_host(QUEUE_KIND).await;
+    cluster.add_outdated_host(SYSTEM_KIND).await;
 
     let caller = cluster.caller.clone();
     let erase = async || caller.repair(&address("a"), EntityRepair::Erase).await.unwrap_err();

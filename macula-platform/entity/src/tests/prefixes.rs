@@ -154,7 +154,7 @@ async fn deletion_without_a_host_removes_rows_and_gives_up_overdue_receipts() {
     let mut garbage = EntityRecord::default();
     garbage.rows.garbage.insert(1, ALL_ENTRIES);
     let mut overdue = EntityRecord::default();
-    overdue.note_queue("mail");
+    overdue.note_keeper("mail");
     overdue.begin_deletion(5);
     overdue.next_erasure(&waiting, 5).unwrap();
     overdue.reopen();

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 use crate::rows::record::{EntityRecord, encode};
 use crate::state_version::VersionedState;
-use crate::{EntityAddress, QUEUE_KIND};
+use crate::{EntityAddress, SYSTEM_KIND};
 
 #[test]
 fn tag_is_a_map_and_a_value_that_looks_like_one_keeps_its_version() {
@@ -30,7 +30,7 @@ fn only_queues_and_later_versions_are_closed_to_earlier_releases() {
         _stamp: u64,
     }
 
-    for (kind, version, is_open) in [("cart", 1, true), ("cart", 2, false), (QUEUE_KIND, 1, false)]
+    for (kind, version, is_open) in [("cart", 1, true), ("cart", 2, false), (SYSTEM_KIND, 1, false)]
     {
         let state = VersionedState::join(version, encode(&7));
         let mut record = EntityRecord::default();

@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::EntityMessage;
 use crate::address::EntityAddress;
+use crate::turn::TurnActions;
 
 /// Name of the message that asks a queue to remove all earlier jobs of the sender.
-pub const ERASE_JOBS_REQUEST: &str = "macula.erase-jobs";
+pub const ERASE_ITEMS_REQUEST: &str = "macula.erase-jobs";
 
 /// Name of a message with a job of the deleting request. Such a job belongs to no entity.
 pub const DETACHED_JOB_REQUEST: &str = "macula.detached-job";
@@ -21,7 +22,7 @@ pub const CANCEL_JOB_PREFIX: &str = "macula.cancel-job.";
 /// Name of the message with an [`ErasureReceipt`], which the host handles itself.
 pub const ERASURE_RECEIPT: &str = "macula.erasure-receipt";
 
-/// Answer of a queue to [`ERASE_JOBS_REQUEST`]. No report of an earlier job follows it.
+/// Answer of a queue to [`ERASE_ITEMS_REQUEST`]. No report of an earlier job follows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErasureReceipt {
     /// Stamp of the request.
@@ -40,9 +41,21 @@ impl ErasureReceipt {
 /// Returns true if a message brings a queue a job that belongs to the sender.
 pub(crate) fn has_job(to: &EntityAddress, message: &EntityMessage) -> bool {
     let name = message.name.as_str();
-    let is_other = matches!(name, ERASE_JOBS_REQUEST | DETACHED_JOB_REQUEST)
+    let is_other = matches!(name, ERASE_ITEMS_REQUEST | DETACHED_JOB_REQUEST)
         || name.starts_with(CANCEL_JOB_PREFIX);
-    to.is_queue() && !is_other
+    to.is_keeper() && !is_other
+}
+
+/// Notes the keepers that get items of a turn. The items of a deleting turn belong to no entity.
+pub(crate) fn note_keepers(actions: &mut TurnActions) {
+    for (to, message) in &mut actions.messages {
+        if actions.deletes && to.is_keeper() && !message.name.starts_with(CANCEL_JOB_PREFIX) {
+            DETACHED_JOB_REQUEST.clone_into(&mut message.name);
+        }
+        if has_job(to, message) {
+            actions.keepers.insert(to.clone());
+        }
+    }
 }
 
 /// Kinds whose entities may have jobs or results in a queue. The state of the queue has this, so backups have it too.

@@ -2,9 +2,7 @@
 
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
-use macula_platform_entity::{
-    EntityBehavior, EntityInstance, EntityTurn, Error, KindPolicy, TurnOutcome,
-};
+use macula_platform_entity::{EntityBehavior, EntityInstance, EntityTurn, Error, TurnOutcome};
 
 use super::program::{Probe, wall_ms};
 use crate::QueueBehavior;
@@ -101,10 +99,6 @@ pub(super) struct WatchedQueue(pub(super) QueueBehavior, pub(super) Probe);
 impl EntityBehavior for WatchedQueue {
     fn instantiate(&self) -> Box<dyn EntityInstance> {
         Box::new(WatchedOwner { owner: self.0.instantiate(), probe: self.1.clone(), is_new: true })
-    }
-
-    fn policy(&self) -> KindPolicy {
-        self.0.policy()
     }
 
     fn backoff(&self) -> Backoff {

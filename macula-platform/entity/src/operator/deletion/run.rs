@@ -13,7 +13,7 @@ use serde::Serialize;
 use tokio::time::{sleep, timeout_at};
 
 use super::search::{EntitySelection, PrefixSearch, QueueSearch, is_unfinished};
-use super::{absent_queues, earlier_copy, unhosted};
+use super::{absent_keepers, earlier_copy, unhosted};
 use crate::address::EntityAddress;
 use crate::client::{EntityClient, EntityRequest};
 use crate::error::Error;
@@ -304,7 +304,8 @@ impl DeletionRun {
             }
             for address in &page.unfinished {
                 pass.waiting_for = Some(describe_wait(address));
-                match Box::pin(absent_queues::answer(&self.runtime, &search.table, address)).await {
+                match Box::pin(absent_keepers::answer(&self.runtime, &search.table, address)).await
+                {
                     Ok(Some(queue)) => pass.waiting_for = Some(describe_unhosted(&queue)),
                     Ok(None) => {}
                     Err(error) => pass.failures.push(error),
@@ -317,7 +318,7 @@ impl DeletionRun {
             }
 
             let (queues, mut entities): (Vec<_>, Vec<_>) =
-                page.live.into_iter().partition(EntityAddress::is_queue);
+                page.live.into_iter().partition(EntityAddress::is_keeper);
             for queue in queues {
                 match self.clear_queue(&queue).await {
                     Ok(true) => pass.waiting_for = Some(describe_wait(&queue)),
@@ -426,7 +427,7 @@ async fn check_one(
     let store = runtime.0.parts.stores.open_marked(marker).await?;
 
     if is_unfinished(&read_record(&*store, address).await?) {
-        let queue = Box::pin(absent_queues::answer(runtime, &table, address)).await?;
+        let queue = Box::pin(absent_keepers::answer(runtime, &table, address)).await?;
         Box::pin(unhosted::complete(runtime, address)).await?;
         return Ok(Some(queue.as_ref().map_or_else(|| describe_wait(address), describe_unhosted)));
     }
@@ -473,7 +474,7 @@ fn describe_unhosted(queue: &EntityAddress) -> String {
 }
 
 fn describe_wait(address: &EntityAddress) -> String {
-    if address.is_queue() {
+    if address.is_keeper() {
         format!("the jobs of the queue {}", address.id())
     } else {
         format!("the rows and jobs of {address}")

@@ -12,12 +12,12 @@ use macula_core::identity::NodeId;
 use macula_core::wire;
 use serde::Serialize;
 
-use crate::address::{EntityAddress, QUEUE_KIND, check_kind, check_name};
+use crate::address::{EntityAddress, SYSTEM_KIND, check_kind, check_name};
 use crate::error::Error;
 use crate::limits::PAGE_ROWS;
 use crate::operator::stored::{kinds_in, read_record};
 use crate::operator::unknown_kinds::check_known;
-use crate::placement::kind_queues::NotedQueue;
+use crate::placement::keeper_notes::KeeperNote;
 use crate::placement::table::PlacementTable;
 use crate::rows::record::EntityRecord;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
@@ -119,7 +119,7 @@ impl EntitySelection {
         // The prefix `acme/ma` of a user must not match `acme/mail`, a queue of the whole tenant.
         let is_tenant = self.prefix.split_once('/').is_some_and(|(_, rest)| rest.is_empty());
         if !is_tenant {
-            kinds.remove(QUEUE_KIND);
+            kinds.remove(SYSTEM_KIND);
         }
         Ok(kinds)
     }
@@ -170,10 +170,10 @@ impl PrefixSearch {
         mut self,
         selection: &EntitySelection,
     ) -> Result<QueueSearch, Error> {
-        let reads_all = self.runtime.check_kind_access(QUEUE_KIND).is_ok();
+        let reads_all = self.runtime.check_kind_access(SYSTEM_KIND).is_ok();
         let noted = if reads_all { BTreeSet::new() } else { self.noted_queues(selection)? };
 
-        let all_inboxes = reads_all.then(|| rows::kind_inboxes(QUEUE_KIND));
+        let all_inboxes = reads_all.then(|| rows::kind_inboxes(SYSTEM_KIND));
         for inbox in noted.iter().map(rows::inbox).chain(all_inboxes) {
             if let Some(queue) = self.find_job_on_its_way(inbox, selection).await? {
                 return Ok(QueueSearch::JobOnItsWay(queue));
@@ -188,8 +188,8 @@ impl PrefixSearch {
         }
         if reads_all {
             self.prefix.clear();
-            let from = rows::states(QUEUE_KIND);
-            self.sources = [TraceSource::Records { kind: QUEUE_KIND.to_owned(), from }].into();
+            let from = rows::states(SYSTEM_KIND);
+            self.sources = [TraceSource::Records { kind: SYSTEM_KIND.to_owned(), from }].into();
             while let Some(page) = self.next_page().await? {
                 queues.extend(page.live);
             }
@@ -205,10 +205,10 @@ impl PrefixSearch {
     fn noted_queues(&self, selection: &EntitySelection) -> Result<BTreeSet<EntityAddress>, Error> {
         let tenant = selection.prefix.split_once('/').map(|(tenant, _)| tenant);
         let mut queues = BTreeSet::new();
-        for note in selection.kinds.iter().flat_map(|kind| self.table.queues.notes(kind)) {
-            if tenant.is_none() && matches!(note, NotedQueue::OfTenant(_)) {
+        for note in selection.kinds.iter().flat_map(|kind| self.table.keeper_notes.notes(kind)) {
+            if tenant.is_none() && matches!(note, KeeperNote::OfTenant(_)) {
                 // The prefix matches several tenants, whose queues only a list shows.
-                self.runtime.check_kind_access(QUEUE_KIND)?;
+                self.runtime.check_kind_access(SYSTEM_KIND)?;
             }
             queues.extend(note.address(tenant.unwrap_or_default()));
         }
@@ -282,7 +282,7 @@ impl PrefixSearch {
             // A receipt belongs to a deletion. A queue turns its messages into jobs, which a later search finds.
             let message = wire::decode::<EntityMessage>(row).ok();
             let is_receipt = message.as_ref().and_then(ErasureReceipt::in_message).is_some();
-            if is_receipt || address.is_queue() {
+            if is_receipt || address.is_keeper() {
                 page.unfinished.push(address);
             } else {
                 page.live.push(address);
@@ -320,7 +320,7 @@ impl PrefixSearch {
         let mut page = TracePage { is_intact: true, ..TracePage::default() };
         for (key, row) in &read.rows {
             let address = EntityAddress::new(&kind, key.strip_prefix(&states).unwrap_or(key))?;
-            if address.is_queue() {
+            if address.is_keeper() {
                 let first = rows::own_rows(&address);
                 let end = rows::end_of(&first);
                 if !self.store.range(first, end, 1).await?.rows.is_empty() {

@@ -18,7 +18,7 @@ pub(super) async fn complete(
 ) -> Result<(), Error> {
     let table = runtime.read_table().await?;
     let Some((marker, _)) = &table.marker else { return Ok(()) };
-    if address.is_queue() || !is_unhosted(&table, address) {
+    if address.is_keeper() || !is_unhosted(&table, address) {
         return Ok(());
     }
     let store = runtime.0.parts.stores.open_marked(marker).await?;

@@ -16,7 +16,7 @@ use super::occupancy::OccupancyEntry;
 use super::overflow::ReplyRows;
 use super::turn_changes::TurnChanges;
 use crate::address::EntityAddress;
-use crate::config::KindPolicy;
+use crate::config::KindClass;
 use crate::error::Error;
 use crate::limits::{
     COMMIT_ROWS_MAX, FREED_LEN, LABELS_MAX, MESSAGES_MAX, REQUEST_LEN_MAX, WIDE_COMMIT_ROWS_MAX,
@@ -120,7 +120,7 @@ pub(super) struct EntityChanges {
     pub(super) adds_data: bool,
     /// True if a turn has found that the store takes a wide commit.
     pub(super) is_wide: bool,
-    /// Length of the values that the turns of a queue have deleted.
+    /// Length of the values that the turns of a keeper have deleted.
     pub(super) freed_len: usize,
     pub(super) rows: Vec<(String, Option<Bytes>)>,
     /// Number of the rows that the upkeep has added.
@@ -196,7 +196,7 @@ impl EntityChanges {
 #[derive(Debug)]
 pub(super) struct Activation {
     pub(super) number: u64,
-    pub(super) policy: KindPolicy,
+    pub(super) class: KindClass,
     pub(super) load: LoadPhase,
     pub(super) actor: ActorPhase,
 
@@ -247,10 +247,10 @@ pub(super) struct Activation {
 }
 
 impl Activation {
-    pub(super) fn new(number: u64, policy: KindPolicy, now: Instant) -> Self {
+    pub(super) fn new(number: u64, class: KindClass, now: Instant) -> Self {
         Self {
             number,
-            policy,
+            class,
             load: LoadPhase::NotRequested,
             actor: ActorPhase::NotRequested,
             record: EntityRecord::default(),
@@ -433,7 +433,7 @@ impl Activation {
         changes.is_deletion &= self.record.obsolete_ms().is_some() && changes.receivers.is_empty();
         changes.is_deletion |= changes.is_erasure && self.record.data_len() == 0;
         changes.is_deletion |=
-            (self.policy.works_in_full_store || changes.frees_rows) && !changes.adds_data;
+            (self.class.works_in_full_store() || changes.frees_rows) && !changes.adds_data;
 
         if let Some(projected) = &mut self.projected {
             changes.rows.extend(projected.seal(address.id(), &mut self.record, new_mark));

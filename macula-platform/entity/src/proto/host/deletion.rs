@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use super::activation::{Activation, HeldReply, WaitingCall};
-use super::queue_notes::HostQueueNotes;
+use super::keeper_notes::HostKeeperNotes;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::turn::{TurnActions, TurnOutcome};
-use crate::wire::erasure::{CANCEL_JOB_PREFIX, DETACHED_JOB_REQUEST, ErasureReceipt};
+use crate::wire::erasure::ErasureReceipt;
 use crate::wire::{CallAttempt, RELABEL_REQUEST, STATE_REQUEST};
 
 /// Reduces the outcome of a deleting turn to its reply, and to what it sends to others.
@@ -17,12 +17,6 @@ pub(super) fn prepare(address: &EntityAddress, outcome: &mut TurnOutcome) {
     let TurnActions { mut messages, publications, error, .. } =
         std::mem::take(&mut outcome.actions);
     messages.retain(|(to, _)| to != address);
-
-    for (_, message) in messages.iter_mut().filter(|(to, _)| to.is_queue()) {
-        if !message.name.starts_with(CANCEL_JOB_PREFIX) {
-            DETACHED_JOB_REQUEST.clone_into(&mut message.name);
-        }
-    }
 
     outcome.state = None;
     outcome.actions =
@@ -35,12 +29,12 @@ pub(super) fn prepare(address: &EntityAddress, outcome: &mut TurnOutcome) {
 pub(super) fn begin(
     address: &EntityAddress,
     activation: &mut Activation,
-    notes: &HostQueueNotes,
+    notes: &HostKeeperNotes,
     wall_ms: u64,
 ) {
-    // An earlier record of the entity may have named these queues.
-    for queue in notes.of_entity(address) {
-        activation.record_mut().note_queue(queue.id());
+    // An earlier record of the entity may have named these keepers.
+    for keeper in notes.of_entity(address) {
+        activation.record_mut().note_keeper(keeper.id());
     }
 
     activation.delete(address);
@@ -103,14 +97,14 @@ pub(super) fn refusal(address: &EntityAddress) -> Error {
 
 /// Does one step of a deletion, which writes at most one row beside the record. Returns false if there is none to do now.
 pub(super) fn step(address: &EntityAddress, activation: &mut Activation, wall_ms: u64) -> bool {
-    let has_progressed = ask_queue(address, activation, wall_ms)
+    let has_progressed = ask_keeper(address, activation, wall_ms)
         || drop_message(activation)
         || end_phase(address, activation, wall_ms);
     activation.pending.is_erasure |= has_progressed;
     has_progressed
 }
 
-fn ask_queue(address: &EntityAddress, activation: &mut Activation, wall_ms: u64) -> bool {
+fn ask_keeper(address: &EntityAddress, activation: &mut Activation, wall_ms: u64) -> bool {
     let mut next = None;
     activation.change_record(|record| {
         next = record.next_erasure(address, wall_ms);
@@ -119,7 +113,7 @@ fn ask_queue(address: &EntityAddress, activation: &mut Activation, wall_ms: u64)
     let Some(row) = next else { return false };
 
     activation.pending.rows.push((row.key, Some(row.value)));
-    activation.pending.receivers.push(row.queue);
+    activation.pending.receivers.push(row.keeper);
     true
 }
 

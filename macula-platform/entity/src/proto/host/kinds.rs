@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use macula_core::supervision::Backoff;
 
-use crate::config::{KindOptions, KindPolicy};
+use crate::config::KindOptions;
 use crate::limits::RETRY_BACKOFF;
 use crate::rows::projection::ProjectionKeys;
 
@@ -13,7 +13,6 @@ use crate::rows::projection::ProjectionKeys;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KindSettings {
     pub(crate) options: KindOptions,
-    pub(crate) policy: KindPolicy,
     /// Delays between the attempts of a message or a reminder.
     pub(crate) backoff: Backoff,
     pub(crate) has_labels: bool,
@@ -21,12 +20,7 @@ pub(crate) struct KindSettings {
 
 impl Default for KindSettings {
     fn default() -> Self {
-        Self {
-            options: KindOptions::default(),
-            policy: KindPolicy::PROGRAM,
-            backoff: RETRY_BACKOFF,
-            has_labels: false,
-        }
+        Self { options: KindOptions::default(), backoff: RETRY_BACKOFF, has_labels: false }
     }
 }
 

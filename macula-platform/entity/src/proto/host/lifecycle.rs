@@ -170,8 +170,8 @@ impl ShardHost {
                 self.end_activation(now, &oldest, "the entity has left memory", None);
             }
 
-            let policy = self.kinds.settings(address.kind()).policy;
-            let activation = Box::new(Activation::new(self.numbers.next(), policy, now));
+            let class = address.class();
+            let activation = Box::new(Activation::new(self.numbers.next(), class, now));
             self.activations.insert(address, activation);
             self.kinds.add_active(address.kind());
         }
@@ -288,7 +288,7 @@ impl ShardHost {
         activation: &Activation,
         reason: &str,
     ) {
-        if !activation.policy.has_side_effects {
+        if !activation.class.has_side_effects() {
             return;
         }
 

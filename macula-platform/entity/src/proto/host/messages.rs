@@ -14,7 +14,7 @@ use crate::address::{EntityAddress, ShardId};
 use crate::error::{EntityStoreError, Error};
 use crate::limits::PAGE_ROWS;
 use crate::placement::capabilities::OutdatedHost;
-use crate::placement::kind_queues::KindQueues;
+use crate::placement::keeper_notes::KeeperNotes;
 use crate::proto::placement::ShardOrder;
 use crate::rows;
 use crate::rows::projection::ProjectionKeys;
@@ -77,7 +77,7 @@ pub(crate) enum Input {
     Clock(Instant, Duration),
     /// Outdated host of any kind, if the cluster has one.
     OutdatedHost(Option<OutdatedHost>),
-    Queues(KindQueues),
+    KeeperNotes(KeeperNotes),
     /// Type of the store that has the entities.
     Store {
         is_embedded: bool,
@@ -136,8 +136,8 @@ pub(crate) enum Output {
     /// Tells a node that these entities, which it follows, have changed.
     Changed((NodeId, Vec<EntityAddress>)),
     Publish(String, Bytes),
-    /// Writes this key of the placement, which [notes a queue](crate::placement::kind_queues) for a kind.
-    NoteQueue(Bytes),
+    /// Writes this key of the placement, which [notes a keeper](crate::placement::keeper_notes) for a kind.
+    NoteKeeper(Bytes),
     /// An entity has begun to fail.
     Problem(EntityAddress, String),
     /// Work was cancelled, lost or set aside.

@@ -205,7 +205,7 @@ impl ShardHost {
                 // A stranger can name any number of entities that do not exist. An actor without code of the program keeps
                 // nothing for the next call, so such names need not displace other entities.
                 let is_absent = !has_succeeded && activation.record().state.is_none();
-                activation.leaves_at_once |= is_absent && !activation.policy.has_side_effects;
+                activation.leaves_at_once |= is_absent && !activation.class.has_side_effects();
                 self.finish_call(now, activation, call, result, charge);
             }
             (TurnSource::Background(work), Err(error)) => {
@@ -395,7 +395,7 @@ impl ShardHost {
             }
         }
         if deletes {
-            deletion::begin(address, activation, &self.queue_notes, wall_ms);
+            deletion::begin(address, activation, &self.keeper_notes, wall_ms);
         }
     }
 
@@ -427,7 +427,7 @@ impl ShardHost {
             }
             Err(error @ EntityStoreError::Full(_)) => {
                 for id in &group.entities {
-                    if self.kinds.settings(id.address.kind()).policy.works_in_full_store {
+                    if id.address.class().works_in_full_store() {
                         // Turns of such kinds then add no data for a while, so that those which free some can commit.
                         self.commits.note_full_store(now);
                     }
@@ -515,8 +515,8 @@ fn needed_space(
         record_len: changes
             .map_or_else(|| activation.record().data_len(), |changes| changes.data_len)
             + changes.map_or_else(
-                || activation.record().queues_excess_len([]),
-                |changes| changes.queues_len,
+                || activation.record().keepers_excess_len([]),
+                |changes| changes.keepers_len,
             ),
         messages_len: changes.map_or(0, |changes| changes.messages_len),
         client: None,

@@ -151,7 +151,7 @@ fn fits_commit(activation: &Activation, needed: NeededSpace, replies_len: usize)
 
 /// Moves the outcome of the last call to rows, as far as it does not fit into the record by itself.
 pub(super) fn move_excess(address: &EntityAddress, activation: &mut Activation) {
-    let data_len = activation.record().data_len() + activation.record().queues_excess_len([]);
+    let data_len = activation.record().data_len() + activation.record().keepers_excess_len([]);
     let free_len = |activation: &Activation| {
         COMMIT_DATA_LEN_MAX.saturating_sub(data_len + activation.pending.rows_len())
     };

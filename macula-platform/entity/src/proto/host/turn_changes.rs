@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::activation::{Activation, TurnSource};
 use super::overflow::COMMIT_DATA_LEN_MAX;
-use crate::address::EntityAddress;
+use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::error::Error;
 use crate::limits::{MESSAGES_MAX, RECORD_LEN_MAX, REMINDERS_MAX, REQUEST_LEN_MAX};
 use crate::rows::own::{RowActions, RowWrite};
@@ -14,7 +14,6 @@ use crate::rows::record::{ReminderEntry, advance_reminder, data_len};
 use crate::rows::usage::{self, signed};
 use crate::rows::{self, journal};
 use crate::turn::TurnOutcome;
-use crate::wire::erasure::has_job;
 
 pub(super) type TurnResult = Result<TurnChanges, Error>;
 
@@ -31,8 +30,8 @@ pub(super) struct TurnChanges {
     pub(super) has_rows: bool,
     /// Length of the state and the reminders after the turn.
     pub(super) data_len: usize,
-    /// Length of the names of queues after the turn, as far as it counts against the limit of the record.
-    pub(super) queues_len: usize,
+    /// Length of the ids of keepers after the turn, as far as it counts against the limit of the record.
+    pub(super) keepers_len: usize,
     /// Upper bound of the length of the messages that the turn sends, and of its rows.
     pub(super) messages_len: usize,
     /// Bytes by which the tenant's use of its quota changes, without the stored reply.
@@ -89,7 +88,7 @@ impl TurnChanges {
 
         // Only the handler knows what its rows have replaced.
         let rows_growth = actions.rows.as_ref().map_or(0, |own| own.growth);
-        let growth = if activation.policy.has_own_rows {
+        let growth = if activation.class.has_own_rows() {
             rows_growth
         } else if is_relabel {
             // A tenant at its quota must not keep the labels of its kind incomplete.
@@ -101,8 +100,7 @@ impl TurnChanges {
             if actions.deletes && is_deletion { growth.min(0) } else { growth }
         };
 
-        let with_jobs = actions.messages.iter().filter(|(to, message)| has_job(to, message));
-        let queues_len = record.queues_excess_len(with_jobs.map(|(to, _)| to.id()));
+        let keepers_len = record.keepers_excess_len(actions.keepers.iter().map(EntityAddress::id));
 
         let changes = Self {
             outcome,
@@ -112,7 +110,7 @@ impl TurnChanges {
             journal,
             has_rows,
             data_len,
-            queues_len,
+            keepers_len,
             messages_len: sent_len + own_rows_len,
             growth,
             is_deletion,
@@ -148,11 +146,11 @@ impl TurnChanges {
             )));
         }
 
-        let len = len + self.queues_len;
+        let len = len + self.keepers_len;
         if self.has_rows && len > RECORD_LEN_MAX && !actions.deletes {
             return Err(Error::Full(format!(
-                "{address} would have {len} bytes with the names of the queues that it has used, and at most {RECORD_LEN_MAX} \
-                 are allowed: remove data, or spread the jobs over more entities"
+                "{address} would have {len} bytes with the names of its receivers in {SYSTEM_KIND}, and at most {RECORD_LEN_MAX} \
+                 are allowed: remove data, or spread the work over more entities"
             )));
         }
 
@@ -197,10 +195,10 @@ impl TurnChanges {
         wall_ms: u64,
     ) -> Vec<(String, bytes::Bytes)> {
         let TurnOutcome { state, actions, .. } = *self.outcome;
+        for keeper in &actions.keepers {
+            activation.record_mut().note_keeper(keeper.id());
+        }
         for (to, message) in actions.messages {
-            if has_job(&to, &message) {
-                activation.record_mut().note_queue(to.id());
-            }
             let (stamp, value) = activation.record_mut().next_message(message, wall_ms);
             activation.pending.rows.push((rows::message(&to, stamp, address), Some(value)));
             activation.pending.receivers.push(to);
@@ -275,7 +273,7 @@ fn take_journal(
     activation: &Activation,
     outcome: &mut TurnOutcome,
 ) -> Option<Vec<RowWrite>> {
-    if activation.policy.has_own_rows {
+    if activation.class.has_own_rows() {
         return None;
     }
     let own = outcome.actions.rows.as_mut()?;

@@ -113,7 +113,7 @@ impl ShardHost {
             self.cancel_call_starts(address, activation);
 
             // A kind with own rows bounds its record itself, and no program could make that record smaller.
-            if !activation.policy.has_own_rows {
+            if !activation.class.has_own_rows() {
                 self.large_states.observe(address, activation.record().data_len());
             }
         }
@@ -306,7 +306,7 @@ impl ShardHost {
             && activation.inbox.start_read(now, wall_ms)
         {
             let rows_max =
-                if activation.policy.batches_messages { BATCHED_INBOX_ROWS } else { PAGE_ROWS };
+                if activation.class.batches_messages() { BATCHED_INBOX_ROWS } else { PAGE_ROWS };
             let inbox = RangePurpose::Inbox(id.clone());
             self.outputs.push_back(Output::range_of(rows_max, inbox, None));
         }
@@ -432,7 +432,7 @@ impl ShardHost {
         work: EntityWork,
         due_ms: u64,
     ) -> bool {
-        if activation.policy.has_side_effects {
+        if activation.class.has_side_effects() {
             // Work from before the takeover may have ended the last owner.
             let is_inherited = self.shards.was_opened_after(address.shard(), due_ms);
             let is_unconfirmed = !self.is_embedded
@@ -519,7 +519,7 @@ impl ShardHost {
 
         // The earlier attempt of a retry may have ended its host. So the start is committed first, and a further crash counts.
         let may_have_crashed = call.attempt.is_retry || !activation.record().failures.is_empty();
-        if may_have_crashed && activation.policy.has_side_effects {
+        if may_have_crashed && activation.class.has_side_effects() {
             let work = EntityWork::Call(call.attempt.message.name.clone());
             if let Some(failure) = activation.record().failures.delaying(&work, wall_ms) {
                 let error = Error::Unavailable(format!("{address}: {}", failure.describe(&work)));
@@ -563,7 +563,7 @@ impl ShardHost {
 
         let mut origin = None;
         let mut further = Vec::new();
-        if activation.policy.batches_messages
+        if activation.class.batches_messages()
             && let TurnSource::Background(EntityWork::Message(key)) = &source
         {
             origin = InboxOrigin::of_key(key).map(Box::new);
@@ -604,7 +604,7 @@ impl ShardHost {
         activation: &Activation,
     ) -> Option<Arc<OwnRows>> {
         let collections = &activation.record().rows.collections;
-        if collections.is_empty() && !activation.policy.has_own_rows {
+        if collections.is_empty() && !activation.class.has_own_rows() {
             return None;
         }
 
@@ -734,7 +734,7 @@ impl ShardHost {
             self.clear_problem(address, activation);
         }
 
-        self.queue_notes.retire(now, wall_ms, address, activation, &mut self.outputs);
+        self.keeper_notes.retire(now, wall_ms, address, activation, &mut self.outputs);
 
         if activation.record().cleanup_ms.is_some_and(|at| at <= wall_ms) {
             activation.record_mut().cleanup_ms = None;

@@ -1,7 +1,7 @@
 //! Deletions of entities and of their rows, beside late messages, late calls and refused commits.
 
 use super::driver::{HostDriver, START_MS, address, message, read, record, with, write};
-use crate::address::QUEUE_KIND;
+use crate::address::SYSTEM_KIND;
 use crate::limits::RECORD_LEN_MAX;
 use crate::proto::host::{Input, RangePurpose};
 use crate::rows::record::inventory::ALL_ENTRIES;
@@ -73,20 +73,23 @@ fn late_first_attempt_of_a_retry_that_a_deletion_has_refused_does_not_run() {
 }
 
 #[test]
-fn job_is_refused_if_the_record_cannot_name_its_queue() {
-    let queue = |number: usize| format!("{number:0>250}");
+fn item_is_refused_if_the_record_cannot_name_its_keeper() {
+    let keeper = |number: usize| format!("{number:0>250}");
     let mut stored = record(1);
     let mut count = 0;
-    while stored.queues_excess_len([queue(count).as_str()]) + stored.data_len() <= RECORD_LEN_MAX {
-        stored.note_queue(&queue(count));
+    while stored.keepers_excess_len([keeper(count).as_str()]) + stored.data_len() <= RECORD_LEN_MAX
+    {
+        stored.note_keeper(&keeper(count));
         count += 1;
     }
 
     for (number, is_refused) in [(0, false), (count, true)] {
-        let to = EntityAddress::new(QUEUE_KIND, &queue(number)).unwrap();
+        let to = EntityAddress::new(SYSTEM_KIND, &keeper(number)).unwrap();
         let mut host = HostDriver::new();
         host.running("a", &stored);
-        host.finish("a", with(write(2), |it| it.tell(to, message("job")).unwrap()));
-        assert_eq!(host.last_error.contains("names of the queues"), is_refused);
+        let mut outcome = with(write(2), |it| it.tell(to.clone(), message("item")).unwrap());
+        outcome.actions.keepers.insert(to);
+        host.finish("a", outcome);
+        assert_eq!(host.last_error.contains("names of its receivers"), is_refused);
     }
 }

@@ -356,7 +356,7 @@ impl HostDriver {
                 format!("stop {id}")
             }
             Output::Notify(_) => "notify".to_owned(),
-            Output::NoteQueue(_) => "note queue".to_owned(),
+            Output::NoteKeeper(_) => "note queue".to_owned(),
             Output::Publish(topic, body) => {
                 self.last_publication = body;
                 format!("publish {topic}")

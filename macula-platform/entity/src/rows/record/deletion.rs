@@ -1,11 +1,11 @@
 //! Final deletion of an entity, as its record stores it.
 //!
 //! 1. The deleting commit removes the data, and *closes* the entity. A closed entity runs no turn.
-//! 2. The closed entity drops all its messages, and asks each queue that it may have used to remove its jobs. Messages of one sender
-//!    keep their order, so that request is behind all old jobs, and before all new ones.
-//! 3. The entity opens as a new one. Until the first receipt of a queue, the entity drops the reports of that queue. That
+//! 2. The closed entity drops all its messages, and asks each keeper that it may have used to remove its items. Messages of one sender
+//!    keep their order, so that request is behind all old items, and before all new ones.
+//! 3. The entity opens as a new one. Until the first receipt of a keeper, the entity drops the reports of that keeper. That
 //!    receipt is behind all old reports, and before all new ones.
-//! 4. The deletion ends when each queue has confirmed that the jobs are gone.
+//! 4. The deletion ends when each keeper has confirmed that the items are gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,19 +15,19 @@ use serde::{Deserialize, Serialize};
 
 use super::failures::WorkFailures;
 use super::{EntityRecord, encode};
-use crate::address::{EntityAddress, QUEUE_KIND};
+use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::limits::{RETRY_WINDOW, millis};
 use crate::rows;
 use crate::wire::EntityMessage;
-use crate::wire::erasure::{ERASE_JOBS_REQUEST, ErasureReceipt};
+use crate::wire::erasure::{ERASE_ITEMS_REQUEST, ErasureReceipt};
 
-/// Length of the names of queues that a row takes beside the longest record, in bytes. Release 0.4.0 notes no further ones.
-const QUEUES_SPARE_LEN: usize = 4 << 10;
+/// Length of the names of keepers that a row takes beside the longest record, in bytes. Release 0.4.0 notes no further ones.
+const KEEPERS_SPARE_LEN: usize = 4 << 10;
 
-/// Bytes that a queue counts beside its name.
-const QUEUE_OVERHEAD: usize = 32;
+/// Bytes that a keeper counts beside its name.
+const KEEPER_OVERHEAD: usize = 32;
 
-/// Time after which a deletion ends without a receipt. A queue may have lost its record, or lack the right to answer.
+/// Time after which a deletion ends without a receipt. A keeper may have lost its record, or lack the right to answer.
 const RECEIPT_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Due time of a closed entity, which has passed by any clock.
@@ -38,29 +38,30 @@ const CLOSED_DUE_MS: u64 = 1;
 #[serde(default)]
 pub(super) struct PendingDeletion {
     is_closed: bool,
-    queues: BTreeMap<String, QueueErasure>,
+    #[serde(rename = "queues")]
+    keepers: BTreeMap<String, KeeperErasure>,
     /// Time at which the wait for receipts ends.
     until_ms: u64,
 }
 
-/// Progress of one queue. The number is the stamp of the request, which tells its receipts from those of an earlier deletion.
+/// Progress of one keeper. The number is the stamp of the request, which tells its receipts from those of an earlier deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum QueueErasure {
+enum KeeperErasure {
     Unsent,
     Sent(u64),
     Accepted(u64),
 }
 
-/// Row of a message that asks a queue to remove jobs.
+/// Row of a message that asks a keeper to remove items.
 pub(crate) struct ErasureRow {
-    pub(crate) queue: EntityAddress,
+    pub(crate) keeper: EntityAddress,
     pub(crate) key: String,
     pub(crate) value: Bytes,
 }
 
 impl EntityRecord {
-    /// Returns true until a deletion has emptied the inbox, and all queues have removed the jobs.
+    /// Returns true until a deletion has emptied the inbox, and all keepers have removed the items.
     pub(crate) const fn is_being_deleted(&self) -> bool {
         self.deletion.is_some()
     }
@@ -75,31 +76,31 @@ impl EntityRecord {
             Some(_) => self.has_reply_content(),
             None => self.reply_count() > 0 || self.overflow.is_some(),
         };
-        self.data_len() > 0 || self.has_used_queues() || has_replies
+        self.data_len() > 0 || self.has_keepers() || has_replies
     }
 
-    pub(crate) fn has_used_queues(&self) -> bool {
-        !self.queues.is_empty()
+    pub(crate) fn has_keepers(&self) -> bool {
+        !self.keepers.is_empty()
     }
 
-    pub(crate) fn used_queues(&self) -> impl Iterator<Item = &str> {
-        self.queues.iter().map(String::as_str)
+    pub(crate) fn keepers(&self) -> impl Iterator<Item = &str> {
+        self.keepers.iter().map(String::as_str)
     }
 
-    /// Returns the queues whose last receipt a deletion still lacks.
-    pub(crate) fn awaited_queues(&self) -> impl Iterator<Item = &str> {
-        self.deletion.iter().flat_map(|deletion| deletion.queues.keys()).map(String::as_str)
+    /// Returns the keepers whose last receipt a deletion still lacks.
+    pub(crate) fn awaited_keepers(&self) -> impl Iterator<Item = &str> {
+        self.deletion.iter().flat_map(|deletion| deletion.keepers.keys()).map(String::as_str)
     }
 
-    /// Returns the length of the names of queues that counts against the limit of the record, once some further ones are noted.
-    pub(crate) fn queues_excess_len<'a>(
+    /// Returns the length of the names of keepers that counts against the limit of the record, once some further ones are noted.
+    pub(crate) fn keepers_excess_len<'a>(
         &self,
         further: impl IntoIterator<Item = &'a str>,
     ) -> usize {
         let new: BTreeSet<_> =
-            further.into_iter().filter(|name| !self.queues.contains(*name)).collect();
-        let known = self.used_queues().chain(self.awaited_queues());
-        (names_len(known) + names_len(new.into_iter())).saturating_sub(QUEUES_SPARE_LEN)
+            further.into_iter().filter(|name| !self.keepers.contains(*name)).collect();
+        let known = self.keepers().chain(self.awaited_keepers());
+        (names_len(known) + names_len(new.into_iter())).saturating_sub(KEEPERS_SPARE_LEN)
     }
 
     /// Returns true if the entity has no data, and a caller may still retry a call from before its deletion.
@@ -113,16 +114,16 @@ impl EntityRecord {
         Some(if deletion.is_closed { CLOSED_DUE_MS } else { deletion.until_ms })
     }
 
-    /// Notes that the entity has sent a job to a queue.
-    pub(crate) fn note_queue(&mut self, queue: &str) {
-        if !self.queues.contains(queue) {
-            self.queues.insert(queue.to_owned());
+    /// Notes that the entity has sent an item to a keeper.
+    pub(crate) fn note_keeper(&mut self, keeper: &str) {
+        if !self.keepers.contains(keeper) {
+            self.keepers.insert(keeper.to_owned());
         }
     }
 
-    /// Removes the queues that a deletion finds without the record.
-    pub(crate) fn forget_queues(&mut self, is_known: impl Fn(&str) -> bool) {
-        self.queues.retain(|queue| !is_known(queue));
+    /// Removes the keepers that a deletion finds without the record.
+    pub(crate) fn forget_keepers(&mut self, is_known: impl Fn(&str) -> bool) {
+        self.keepers.retain(|keeper| !is_known(keeper));
     }
 
     /// Makes a record without data last as long as after a message.
@@ -142,34 +143,34 @@ impl EntityRecord {
 
         let deletion = self.deletion.get_or_insert_default();
         deletion.is_closed = true;
-        for queue in std::mem::take(&mut self.queues) {
-            deletion.queues.insert(queue, QueueErasure::Unsent);
+        for keeper in std::mem::take(&mut self.keepers) {
+            deletion.keepers.insert(keeper, KeeperErasure::Unsent);
         }
     }
 
-    /// Returns the request to the next queue that has got none. The row belongs into one commit with the record.
+    /// Returns the request to the next keeper that has got none. The row belongs into one commit with the record.
     pub(crate) fn next_erasure(&mut self, from: &EntityAddress, now_ms: u64) -> Option<ErasureRow> {
-        let queues = self.deletion.as_ref()?.queues.iter();
-        let queue = queues
-            .filter(|(_, progress)| **progress == QueueErasure::Unsent)
-            .find_map(|(name, _)| EntityAddress::new(QUEUE_KIND, name).ok())?;
+        let keepers = self.deletion.as_ref()?.keepers.iter();
+        let keeper = keepers
+            .filter(|(_, progress)| **progress == KeeperErasure::Unsent)
+            .find_map(|(name, _)| EntityAddress::new(SYSTEM_KIND, name).ok())?;
 
         // The name is the request. The body is a request without an effect, as in the rows that are stored already.
-        let message = EntityMessage { name: ERASE_JOBS_REQUEST.to_owned(), body: encode(&"wait") };
+        let message = EntityMessage { name: ERASE_ITEMS_REQUEST.to_owned(), body: encode(&"wait") };
         let (stamp, value) = self.next_message(message, now_ms);
 
         let deletion = self.deletion.as_mut()?;
-        deletion.queues.insert(queue.id().to_owned(), QueueErasure::Sent(stamp));
+        deletion.keepers.insert(keeper.id().to_owned(), KeeperErasure::Sent(stamp));
         deletion.until_ms = now_ms.saturating_add(millis(RECEIPT_TIMEOUT));
-        Some(ErasureRow { key: rows::message(&queue, stamp, from), queue, value })
+        Some(ErasureRow { key: rows::message(&keeper, stamp, from), keeper, value })
     }
 
-    /// Opens the entity, after its inbox was emptied and all queues were asked.
+    /// Opens the entity, after its inbox was emptied and all keepers were asked.
     pub(crate) fn reopen(&mut self) {
         if let Some(deletion) = &mut self.deletion {
             deletion.is_closed = false;
         }
-        self.deletion.take_if(|deletion| deletion.queues.is_empty());
+        self.deletion.take_if(|deletion| deletion.keepers.is_empty());
     }
 
     /// Ends the deletion without the receipts that are missing.
@@ -180,53 +181,54 @@ impl EntityRecord {
     /// Applies the receipt in the message with a key. Returns true if the record has changed.
     pub(crate) fn apply_receipt(&mut self, key: &str, receipt: ErasureReceipt) -> bool {
         let Some(deletion) = &mut self.deletion else { return false };
-        let Some(queue) = sending_queue(key) else { return false };
-        let Some(progress) = deletion.queues.get_mut(queue.id()) else { return false };
-        let accepted = QueueErasure::Accepted(receipt.stamp);
-        if *progress != QueueErasure::Sent(receipt.stamp) && *progress != accepted {
+        let Some(keeper) = sending_keeper(key) else { return false };
+        let Some(progress) = deletion.keepers.get_mut(keeper.id()) else { return false };
+        let accepted = KeeperErasure::Accepted(receipt.stamp);
+        if *progress != KeeperErasure::Sent(receipt.stamp) && *progress != accepted {
             return false;
         }
 
         *progress = accepted;
         if receipt.is_complete {
-            deletion.queues.remove(queue.id());
+            deletion.keepers.remove(keeper.id());
         }
-        self.deletion.take_if(|deletion| !deletion.is_closed && deletion.queues.is_empty());
+        self.deletion.take_if(|deletion| !deletion.is_closed && deletion.keepers.is_empty());
         true
     }
 
-    /// Returns true if the message with a key is the report of a job from before a deletion.
+    /// Returns true if the message with a key is the report of an item from before a deletion.
     pub(crate) fn is_stale_report(&self, key: &str) -> bool {
         if self.deleted_ms.is_none() && !self.is_being_deleted() {
             return false;
         }
-        let Some(queue) = sending_queue(key) else { return false };
+        let Some(keeper) = sending_keeper(key) else { return false };
 
-        let progress = self.deletion.as_ref().and_then(|deletion| deletion.queues.get(queue.id()));
-        let is_before_receipt = matches!(progress, Some(QueueErasure::Sent(_)));
-        // A stored record may lack the names of its queues, so the deletion may have missed this one. But the new entity has not used it.
+        let progress =
+            self.deletion.as_ref().and_then(|deletion| deletion.keepers.get(keeper.id()));
+        let is_before_receipt = matches!(progress, Some(KeeperErasure::Sent(_)));
+        // A stored record may lack the names of its keepers, so the deletion may have missed this one. But the new entity has not used it.
         let is_unused = self.deleted_ms.is_some()
-            && !self.queues.contains(queue.id())
-            && names_len(self.used_queues()) < QUEUES_SPARE_LEN;
+            && !self.keepers.contains(keeper.id())
+            && names_len(self.keepers()) < KEEPERS_SPARE_LEN;
         is_before_receipt || is_unused
     }
 }
 
-fn sending_queue(key: &str) -> Option<EntityAddress> {
-    rows::parse_sender(key).filter(EntityAddress::is_queue)
+fn sending_keeper(key: &str) -> Option<EntityAddress> {
+    rows::parse_sender(key).filter(EntityAddress::is_keeper)
 }
 
-fn names_len<'a>(queues: impl Iterator<Item = &'a str>) -> usize {
-    queues.map(|name| name.len() + QUEUE_OVERHEAD).sum()
+fn names_len<'a>(keepers: impl Iterator<Item = &'a str>) -> usize {
+    keepers.map(|name| name.len() + KEEPER_OVERHEAD).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Deletes an entity that has used the queue `mail`, and returns the stamp of its request.
+    /// Deletes an entity that has used the keeper `mail`, and returns the stamp of its request.
     fn delete(record: &mut EntityRecord) -> u64 {
-        record.note_queue("mail");
+        record.note_keeper("mail");
         record.begin_deletion(5);
         let row = record.next_erasure(&EntityAddress::new("chat", "a").unwrap(), 5).unwrap();
         record.reopen();
@@ -239,7 +241,7 @@ mod tests {
         let mut record = EntityRecord::default();
         let earlier = delete(&mut record);
         let stamp = delete(&mut record);
-        record.note_queue("mail");
+        record.note_keeper("mail");
 
         record.apply_receipt(key, ErasureReceipt { stamp: earlier, is_complete: true });
         assert!(record.is_stale_report(key));

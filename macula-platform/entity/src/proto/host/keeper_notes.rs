@@ -1,6 +1,6 @@
-//! Part of a host that keeps [the queues of its kinds](crate::placement::kind_queues) known.
+//! Part of a host that keeps [the keepers of its kinds](crate::placement::keeper_notes) known.
 //!
-//! A record forgets a queue only after the table has shown a note for it.
+//! A record forgets a keeper only after the table has shown a note for it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -9,26 +9,27 @@ use std::time::{Duration, Instant};
 use super::activation::Activation;
 use super::messages::Output;
 use crate::address::EntityAddress;
-use crate::placement::kind_queues::{KindQueues, NotedQueue};
+use crate::placement::keeper_notes::{KeeperNote, KeeperNotes};
 
 /// Time after which a note is written again that the table does not show.
 const REWRITE_DELAY: Duration = Duration::from_secs(10);
 
-/// Function that returns the queues which the deletion of an entity asks, from the notes and from all else that the node knows.
-pub(crate) type QueueFinder = Box<dyn Fn(&EntityAddress, &KindQueues) -> Vec<EntityAddress> + Send>;
+/// Function that returns the keepers which the deletion of an entity asks, from the notes and from all else that the node knows.
+pub(crate) type KeeperFinder =
+    Box<dyn Fn(&EntityAddress, &KeeperNotes) -> Vec<EntityAddress> + Send>;
 
 #[derive(derive_more::Debug, Default)]
-pub(crate) struct HostQueueNotes {
-    pub(super) stored: KindQueues,
+pub(crate) struct HostKeeperNotes {
+    pub(super) stored: KeeperNotes,
     /// Times at which notes were written that the table did not show then.
-    written: BTreeMap<(Arc<str>, NotedQueue), Instant>,
-    /// Without this function, a deletion asks the noted queues.
+    written: BTreeMap<(Arc<str>, KeeperNote), Instant>,
+    /// Without this function, a deletion asks the noted keepers.
     #[debug(skip)]
-    pub(crate) finder: Option<QueueFinder>,
+    pub(crate) finder: Option<KeeperFinder>,
 }
 
-impl HostQueueNotes {
-    /// Returns the queues that the deletion of an entity asks beside those in its record.
+impl HostKeeperNotes {
+    /// Returns the keepers that the deletion of an entity asks beside those in its record.
     pub(super) fn of_entity(&self, entity: &EntityAddress) -> Vec<EntityAddress> {
         match &self.finder {
             Some(find) => find(entity, &self.stored),
@@ -36,9 +37,9 @@ impl HostQueueNotes {
         }
     }
 
-    /// Notes the queues of an entity without data, and empties its record once that is obsolete.
+    /// Notes the keepers of an entity without data, and empties its record once that is obsolete.
     ///
-    /// A queue for which the kind has no space stays in the record, until the entity is deleted.
+    /// A keeper for which the kind has no space stays in the record, until the entity is deleted.
     pub(super) fn retire(
         &mut self,
         now: Instant,
@@ -50,8 +51,8 @@ impl HostQueueNotes {
         let Some(obsolete_ms) = activation.record().obsolete_ms() else { return };
 
         let mut awaits_note = false;
-        for queue in activation.record().used_queues() {
-            awaits_note |= self.write(now, address, NotedQueue::of(address, queue), outputs);
+        for keeper in activation.record().keepers() {
+            awaits_note |= self.write(now, address, KeeperNote::of(address, keeper), outputs);
         }
         if obsolete_ms > wall_ms {
             return;
@@ -62,11 +63,11 @@ impl HostQueueNotes {
             return;
         }
         let is_noted =
-            |queue: &str| self.stored.contains(address.kind(), &NotedQueue::of(address, queue));
+            |keeper: &str| self.stored.contains(address.kind(), &KeeperNote::of(address, keeper));
         // If that leaves the record empty, the commit deletes its row.
         activation.shrink_record(|record| {
             record.clear_history();
-            record.forget_queues(is_noted);
+            record.forget_keepers(is_noted);
         });
     }
 
@@ -75,7 +76,7 @@ impl HostQueueNotes {
         &mut self,
         now: Instant,
         address: &EntityAddress,
-        note: NotedQueue,
+        note: KeeperNote,
         outputs: &mut VecDeque<Output>,
     ) -> bool {
         let kind = &address.shard().kind;
@@ -97,7 +98,7 @@ impl HostQueueNotes {
         let entry = (Arc::clone(kind), note);
         if has_space && !self.written.contains_key(&entry) {
             self.written.insert(entry, now);
-            outputs.push_back(Output::NoteQueue(key));
+            outputs.push_back(Output::NoteKeeper(key));
         }
         true
     }

@@ -13,7 +13,7 @@ use macula_core::wire;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::address::{EntityAddress, QUEUE_KIND};
+use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::error::{EntityStoreError, Error};
 use crate::limits::millis;
 use crate::operator::repair::is_unhosted;
@@ -25,7 +25,7 @@ use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::{EntityStore, for_each_row};
 use crate::wire::EntityMessage;
-use crate::wire::erasure::{ERASE_JOBS_REQUEST, ERASURE_RECEIPT, ErasureReceipt, QueueContent};
+use crate::wire::erasure::{ERASE_ITEMS_REQUEST, ERASURE_RECEIPT, ErasureReceipt, QueueContent};
 
 /// Time for which a host collects the requests to a queue, so that they share an epoch and a commit.
 const ANSWER_DELAY: Duration = Duration::from_secs(1);
@@ -73,7 +73,7 @@ async fn answer_all(
     queue: &EntityAddress,
 ) -> Result<(), Error> {
     let Some((marker, _)) = &table.marker else { return Ok(()) };
-    if !is_unhosted(table, queue) || runtime.check_kind_access(QUEUE_KIND).is_err() {
+    if !is_unhosted(table, queue) || runtime.check_kind_access(SYSTEM_KIND).is_err() {
         return Ok(());
     }
     let store = runtime.0.parts.stores.open_marked(marker).await?;
@@ -97,19 +97,19 @@ pub(super) async fn answer(
     address: &EntityAddress,
 ) -> Result<Option<EntityAddress>, Error> {
     let Some((marker, _)) = &table.marker else { return Ok(None) };
-    if table.is_copying || table.hosted_kinds().any(|kind| kind == QUEUE_KIND) {
+    if table.is_copying || table.hosted_kinds().any(|kind| kind == SYSTEM_KIND) {
         return Ok(None);
     }
     let store = runtime.0.parts.stores.open_marked(marker).await?;
 
-    let queues: Vec<_> = if address.is_queue() {
+    let queues: Vec<_> = if address.is_keeper() {
         vec![address.clone()]
     } else {
         let record = read_record(&*store, address).await?;
-        let names = record.awaited_queues();
-        names.filter_map(|name| EntityAddress::new(QUEUE_KIND, name).ok()).collect()
+        let names = record.awaited_keepers();
+        names.filter_map(|name| EntityAddress::new(SYSTEM_KIND, name).ok()).collect()
     };
-    if runtime.check_kind_access(QUEUE_KIND).is_err() {
+    if runtime.check_kind_access(SYSTEM_KIND).is_err() {
         return Ok(queues.into_iter().next());
     }
 
@@ -209,7 +209,7 @@ async fn remove_notes(
     store: &dyn EntityStore,
     kind: &str,
 ) -> Result<(), Error> {
-    let mut unused: BTreeSet<_> = table.queues.notes(kind).collect();
+    let mut unused: BTreeSet<_> = table.keeper_notes.notes(kind).collect();
     if unused.is_empty() {
         return Ok(());
     }
@@ -222,9 +222,9 @@ async fn remove_notes(
             unused.retain(|note| !note.matches(queue.id()));
         }
     };
-    for_each_row(store, rows::kind_inboxes(QUEUE_KIND), visit_message).await?;
+    for_each_row(store, rows::kind_inboxes(SYSTEM_KIND), visit_message).await?;
 
-    let states = rows::states(QUEUE_KIND);
+    let states = rows::states(SYSTEM_KIND);
     let visit_record = |key: &str, row: &Bytes| {
         if !EntityRecord::from_row(row).is_ok_and(|record| record.state.is_none()) {
             unused.retain(|note| !note.matches(key.strip_prefix(&states).unwrap_or(key)));
@@ -241,5 +241,5 @@ async fn remove_notes(
 }
 
 fn is_erasure(row: &Bytes) -> bool {
-    wire::decode::<EntityMessage>(row).is_ok_and(|message| message.name == ERASE_JOBS_REQUEST)
+    wire::decode::<EntityMessage>(row).is_ok_and(|message| message.name == ERASE_ITEMS_REQUEST)
 }

@@ -4,7 +4,7 @@
 //! job is a message to its queue, or the state of the queue names the kind of its entity. So the record and a recent list
 //! together name all queues of an entity, also after a restore, and whichever host has dropped the record.
 //!
-//! A node without the right to all queues has no list, and relies on [the notes of the kind](crate::placement::kind_queues).
+//! A node without the right to all queues has no list, and relies on [the notes of the kind](crate::placement::keeper_notes).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use macula_core::wire;
 use macula_platform_store::kv::command::Revision;
 use parking_lot::Mutex;
 
-use crate::address::{EntityAddress, QUEUE_KIND};
+use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::error::Error;
 use crate::limits::PAGE_ROWS;
-use crate::placement::kind_queues::KindQueues;
+use crate::placement::keeper_notes::KeeperNotes;
 use crate::rows;
 use crate::rows::record::EntityRecord;
 use crate::store::selection::EntityStores;
@@ -36,15 +36,15 @@ const FOREIGN_QUEUES_MAX: usize = 256;
 
 /// Latest list of a node.
 #[derive(Debug, Default)]
-pub(crate) struct SenderListCache {
+pub(crate) struct KeeperListCache {
     /// Lock for the read, which concurrent deletions share.
     reading: tokio::sync::Mutex<()>,
-    latest: Mutex<Option<Arc<SenderList>>>,
+    latest: Mutex<Option<Arc<KeeperList>>>,
     has_warned: AtomicBool,
 }
 
 #[derive(Debug)]
-struct SenderList {
+struct KeeperList {
     /// Wall clock at the beginning of the read.
     read_at: Duration,
     /// Revision at which the store was chosen.
@@ -53,7 +53,7 @@ struct SenderList {
     queues: BTreeMap<EntityAddress, Option<QueueSenders>>,
 }
 
-impl SenderListCache {
+impl KeeperListCache {
     /// Reads the list, unless a recent one is there.
     pub(super) async fn refresh(
         &self,
@@ -63,7 +63,7 @@ impl SenderListCache {
     ) -> Result<(), Error> {
         let wanted_at = TokioClock.since_epoch();
         let _reading = self.reading.lock().await;
-        let is_recent = |list: &Arc<SenderList>| {
+        let is_recent = |list: &Arc<KeeperList>| {
             list.store == chosen && list.read_at.abs_diff(wanted_at) < AGE_MAX
         };
         if self.latest.lock().as_ref().is_some_and(is_recent) {
@@ -72,7 +72,7 @@ impl SenderListCache {
 
         let store = stores.open_marked(marker).await?;
         let read_at = TokioClock.since_epoch();
-        let mut list = SenderList { read_at, store: chosen, queues: BTreeMap::new() };
+        let mut list = KeeperList { read_at, store: chosen, queues: BTreeMap::new() };
         // A message may become a job meanwhile, so the messages are read first.
         let messages = read_messages(&*store).await?;
         list.read_states(&*store).await?;
@@ -96,10 +96,10 @@ impl SenderListCache {
     }
 
     /// Returns the queues that may have jobs of an entity, by the latest list and the notes of its kind.
-    pub(super) fn queues_of(
+    pub(super) fn keepers_of(
         &self,
         entity: &EntityAddress,
-        notes: &KindQueues,
+        notes: &KeeperNotes,
     ) -> BTreeSet<EntityAddress> {
         let noted = notes.of_entity(entity);
         let Some(list) = self.latest.lock().clone() else { return noted.collect() };
@@ -132,12 +132,12 @@ impl SenderListCache {
     }
 }
 
-impl SenderList {
+impl KeeperList {
     async fn read_states(&mut self, store: &dyn EntityStore) -> Result<(), Error> {
-        let states = rows::states(QUEUE_KIND);
+        let states = rows::states(SYSTEM_KIND);
         let visit = |key: &str, row: &Bytes| {
             let name = key.strip_prefix(&states).unwrap_or(key);
-            let Ok(queue) = EntityAddress::new(QUEUE_KIND, name) else { return };
+            let Ok(queue) = EntityAddress::new(SYSTEM_KIND, name) else { return };
             let content = EntityRecord::from_row(row)
                 .map_or(QueueContent::Unknown, |record| QueueContent::of(record.state.as_deref()));
 
@@ -169,7 +169,7 @@ impl SenderList {
 async fn read_messages(
     store: &dyn EntityStore,
 ) -> Result<BTreeMap<EntityAddress, Option<Vec<EntityAddress>>>, Error> {
-    let inboxes = rows::kind_inboxes(QUEUE_KIND);
+    let inboxes = rows::kind_inboxes(SYSTEM_KIND);
     let end = rows::end_of(&inboxes);
 
     let mut found = BTreeMap::new();

@@ -45,7 +45,7 @@ use futures_util::future::BoxFuture;
 use macula_core::supervision::{
     AdminError, Availability, StartedChild, Supervisor, SupervisorHandle, background,
 };
-use macula_platform::entity::{EntityRuntimeInternals as _, KindOptions, QUEUE_KIND};
+use macula_platform::entity::{EntityRuntimeInternals as _, KindOptions};
 #[doc(inline)]
 pub use macula_platform::jobs::{
     Cron, Enqueue, EnqueueAllError, Enqueued, EntityEnqueue, Finished, Job, JobContext, JobError,
@@ -54,7 +54,7 @@ pub use macula_platform::jobs::{
     ResultWait, ScheduleStatus, StoredJob, limits,
 };
 use macula_platform::jobs::{
-    JobsInternals as _, QueueBehavior, QueueSpec, further_worker, queue_worker,
+    JobsInternals as _, QUEUE_KIND, QueueBehavior, QueueSpec, further_worker, queue_worker,
 };
 use macula_workload_operations::health::queues;
 use tokio::sync::oneshot;

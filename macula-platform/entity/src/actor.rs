@@ -425,14 +425,14 @@ impl HostEffects {
     }
 
     fn commit(&mut self, number: u64, commit: StoreCommit) {
-        let has_queue = commit.fences.iter().any(|(fence, _)| fence.starts_with(SYSTEM_KIND));
-        let counting = has_queue.then(|| self.runtime.clone());
+        let has_keeper = commit.fences.iter().any(|(fence, _)| fence.starts_with(SYSTEM_KIND));
+        let counting = has_keeper.then(|| self.runtime.clone());
         let time_min_ms = self.runtime.0.commit_time_min_ms.load(Ordering::Relaxed);
         self.use_store(
             move |store| measured_commit(store, commit, time_min_ms),
             move |done| {
                 if let Some(runtime) = counting {
-                    runtime.0.queue_writes.fetch_add(1, Ordering::Release);
+                    runtime.0.keeper_writes.fetch_add(1, Ordering::Release);
                 }
                 host::Input::Committed(number, done)
             },
@@ -446,7 +446,7 @@ impl HostEffects {
                 withdraw_changed_labels(&runtime, &*store, &fences).await?;
                 let epoch = store.acquire(fences).await;
                 // An earlier owner could write until now.
-                runtime.0.queue_writes.fetch_add(1, Ordering::Release);
+                runtime.0.keeper_writes.fetch_add(1, Ordering::Release);
                 epoch
             },
             host::Input::Acquired,

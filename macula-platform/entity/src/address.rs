@@ -12,7 +12,7 @@ use crate::config::KindClass;
 use crate::error::Error;
 use crate::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
 
-/// Name of the system kind, whose entities are the keepers.
+/// Name of the [system kind](crate::SystemKind). Records store only the ids of their keepers, so this name is part of their format.
 pub const SYSTEM_KIND: &str = "macula-jobs";
 
 /// Kind and id of an entity. Its text is `KIND/ID`.
@@ -95,7 +95,7 @@ impl EntityAddress {
         Self { shard: shard.clone(), id: "".into() }
     }
 
-    /// Returns a number that identifies the tenant in queues.
+    /// Returns a number that identifies the tenant in fair shares.
     pub(crate) fn tenant_key(&self) -> u64 {
         fnv1a(self.tenant().bytes())
     }

@@ -9,9 +9,10 @@
 
 mod cluster;
 mod faults;
-mod holds;
 pub mod host_faults;
+pub(crate) mod outdated;
 mod strikes;
+mod system_kind;
 
 pub use cluster::{CALLER, ClusterSetup, HostProgram, SimulatedCluster, SimulatedHost};
 pub use faults::{FaultRates, MemoryStore};

@@ -8,6 +8,7 @@
 //! | part | subject |
 //! |---|---|
 //! | `limits`, `error`, `address`, `config`, `metrics`, `label_value`, `state_version`, `wire` | values that all parts share |
+//! | `system_kind` | the one interface to the kind that Macula itself implements |
 //! | `store` | ordered rows with fenced commits, and the choice of a store |
 //! | `rows` | keys and values that entities have there |
 //! | `placement` | the table of the owners of shards, a node's copy of it, and the capabilities of peers |
@@ -21,9 +22,9 @@
 //! | `operator` | views, repairs, deletions, and the move to another store |
 //! | `labels` | search by label, and the check of its rows |
 //! | `projections` | tasks that give projections the changes of their kinds |
-//! | `worker_holds` | keys by which workers of jobs outlast an outage |
+//! | `system_access` | services of a node for the system kind |
 //! | `actor` | IO of a host, and the actors of its entities |
-//! | `compat` | names of earlier releases |
+//! | `compat` | names and texts of earlier releases |
 //!
 //! Begin with the invariants in `proto/host.rs`.
 
@@ -48,7 +49,6 @@ pub mod fuzz;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;
-mod job_output;
 mod kind;
 mod label_value;
 mod labels;
@@ -65,11 +65,12 @@ mod runtime;
 mod service;
 mod state_version;
 mod store;
+mod system_access;
+mod system_kind;
 #[cfg(test)]
 mod tests;
 mod turn;
 mod wire;
-mod worker_holds;
 
 pub use actor::{HOST_ID, check_hostable, host_kind, host_worker};
 pub use address::{EntityAddress, EntityAddressInternals};
@@ -111,24 +112,21 @@ pub use wire::repair::EntityRepair;
 pub use wire::{EntityMessage, STATE_REQUEST};
 #[doc(hidden)]
 pub use {
-    address::{SYSTEM_KIND, SYSTEM_KIND as QUEUE_KIND, check_identifier, check_name},
+    address::{SYSTEM_KIND, check_identifier, check_name},
     client::follow::EncodedFollower,
     collection::{decode_for_projection, locate_log, with_references},
     collection::{forget_stored_entries, keep_stored_entries, noticing_entries},
-    job_output::{read_job_output, serve_job_output},
-    operator::deletion::absent_keepers::answer_for_queue,
     operator::projections::{ProjectionName, embedded_projections},
     operator::unhosted_call::UnhostedCall,
     projection::{EncodedChange, LogLocation, Projection, ProjectionHandler},
     projections::projection_workers,
     rows::own::{OwnRows, RowActions, TurnSignals},
-    runtime::JobOutputSource,
     state_version::VersionedState,
-    turn::InboxOrigin,
-    wire::erasure::{
-        CANCEL_JOB_PREFIX, DETACHED_JOB_REQUEST, ERASE_ITEMS_REQUEST as ERASE_JOBS_REQUEST,
-        ERASURE_RECEIPT, ErasureReceipt, QueueSenders,
+    system_access::SystemAccess,
+    system_kind::{
+        EntitySelection, KeeperContent, KeeperRequest, KeeperText, SenderKinds, SystemKind,
     },
-    wire::{FOLLOW_REQUEST, IDLE_QUEUE_REQUEST, RELABEL_REQUEST},
-    worker_holds::WorkerHold,
+    turn::InboxOrigin,
+    wire::erasure::{ERASE_ITEMS_REQUEST, ERASURE_RECEIPT, ErasureReceipt},
+    wire::{FOLLOW_REQUEST, RELABEL_REQUEST},
 };

@@ -58,7 +58,7 @@ pub const PROJECTIONS_MAX: usize = 4;
 /// Time without a notice after which a follower reads again.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Longest such time for the worker that follows an idle queue.
+/// Longest such time for the follower of a keeper.
 pub(crate) const FOLLOW_INTERVAL_MAX: Duration = Duration::from_secs(900);
 
 /// Back-off of a message or a reminder that fails, unless its kind has another one.
@@ -76,7 +76,7 @@ pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum number of rows in a commit.
 pub(crate) const COMMIT_ROWS_MAX: usize = macula_platform_store::kv::limits::OPS_MAX;
 
-/// Maximum number of rows in a *wide* commit. Only queues make those, and only in a store that takes them.
+/// Maximum number of rows in a *wide* commit. Only keepers make those, and only in a store that takes them.
 pub(crate) const WIDE_COMMIT_ROWS_MAX: usize = macula_platform_store::kv::limits::WIDE_OPS_MAX;
 
 /// Maximum number of rows that one turn adds to a wide commit, with the messages that it sends and handles.
@@ -87,7 +87,7 @@ pub const WIDE_TURN_ROWS_MAX: usize = WIDE_COMMIT_ROWS_MAX / 2;
 #[doc(hidden)]
 pub const WIDE_MESSAGES_MAX: usize = 256;
 
-/// Length of the deleted values from which a queue's turn takes no further step, and its commit no further turn, in bytes.
+/// Length of the deleted values from which a keeper's turn takes no further step, and its commit no further turn, in bytes.
 /// A commit that replaces over 4 MiB needs the feature `kv-large-commits` of all voters.
 #[doc(hidden)]
 pub const FREED_LEN: usize = 1 << 20;

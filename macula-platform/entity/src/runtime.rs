@@ -21,9 +21,8 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
-use macula_core::network::{BoxedFuture, CallerRights, RequestClient};
+use macula_core::network::{CallerRights, RequestClient};
 use macula_core::path::Path;
-use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
 use macula_platform_store::kv::limits::HOSTED_ROWS;
 use macula_platform_store::kv::{self, Kv};
@@ -44,6 +43,7 @@ use crate::rows;
 use crate::rows::projection::CopyDivergence;
 use crate::store::EntityStore;
 use crate::store::selection::{EMBEDDED, EntityStores};
+use crate::system_kind::SystemKind;
 use batch::outbox::CallOutboxes;
 use batch::served::ServedBatches;
 use condition::{HostCondition, HostObstacle, HostOperation};
@@ -57,12 +57,6 @@ use session::CallSessions;
 pub trait EntityPublisher: Debug + Send + Sync {
     /// Publishes a message without waiting.
     fn publish(&self, topic: &str, body: Bytes);
-}
-
-/// Holder of the output that jobs have emitted on this node.
-pub trait JobOutputSource: Debug + Send + Sync {
-    /// Answers the encoded read of a node that has the right to the queue.
-    fn read(&self, queue: EntityAddress, read: Bytes) -> BoxedFuture<'_, Result<Bytes, Error>>;
 }
 
 /// Dependencies of an [`EntityRuntime`].
@@ -80,6 +74,9 @@ pub struct EntityRuntimeParts {
     pub port: Arc<dyn RequestClient>,
     /// Receiver of publications.
     pub publisher: Arc<dyn EntityPublisher>,
+    /// The system kind, which a node needs even if it does not host that kind.
+    #[doc(hidden)]
+    pub system: Arc<dyn SystemKind>,
     /// The drain of the node.
     pub drain: DrainSignal,
     /// Random number that no other process has.
@@ -100,14 +97,12 @@ pub(crate) struct Shared {
     pub(crate) sessions: CallSessions,
     pub(crate) followed: FollowedEntities,
     pub(crate) missed: Mutex<MissedNotices>,
-    /// Number of the writes to shards of queues that have ended, with any result.
-    pub(crate) queue_writes: AtomicU64,
+    /// Number of the writes to shards of keepers that have ended, with any result.
+    pub(crate) keeper_writes: AtomicU64,
     /// Time that each commit takes at least, in milliseconds. Only a benchmark sets this.
     pub(crate) commit_time_min_ms: AtomicU64,
-    job_serial: AtomicU64,
-    /// Lock for changes of queues without a host, which would otherwise take each other's epochs away.
+    /// Lock for changes of keepers without a host, which would otherwise take each other's epochs away.
     pub(crate) unhosted_changes: tokio::sync::Mutex<()>,
-    pub(crate) job_output: RwLock<Option<Arc<dyn JobOutputSource>>>,
     keeper_list: KeeperListCache,
     pub(crate) outboxes: CallOutboxes,
     pub(crate) batches: ServedBatches,
@@ -164,10 +159,6 @@ pub trait EntityRuntimeInternals {
     /// [`Error::Forbidden`].
     fn check_kind_access(&self, kind: &str) -> Result<(), Error>;
 
-    /// Returns the next number of a sequence that begins at a random point in each process.
-    #[must_use]
-    fn next_job_serial(&self) -> u64;
-
     /// Returns the path of the supervisor of an entity's actor; `None` for the path of any other actor.
     #[must_use]
     fn supervisor_of<'a>(&self, actor: &'a Path) -> Option<&'a str>;
@@ -203,13 +194,13 @@ pub trait EntityRuntimeInternals {
     #[must_use]
     fn has_only_own_version(&self, kind: &str) -> bool;
 
-    /// Returns a number that changes after each change of the queues that this node owns.
+    /// Returns a number that changes after each change of the keepers that this node owns.
     #[must_use]
-    fn queues_version(&self) -> u64;
+    fn keepers_version(&self) -> u64;
 
-    /// Returns the number of the writes that this node has made for its queues.
+    /// Returns the number of the writes that this node has made for its keepers.
     #[must_use]
-    fn queue_writes(&self) -> u64;
+    fn keeper_writes(&self) -> u64;
 
     /// Makes each commit of this node take at least so many milliseconds, with which a benchmark imitates a slow disk.
     fn slow_down_commits(&self, time_min_ms: u64);
@@ -227,11 +218,9 @@ impl EntityRuntimeInternals for EntityRuntime {
             sessions: CallSessions::new(parts.client),
             followed: FollowedEntities::default(),
             missed: MissedNotices::new(parts.client).into(),
-            queue_writes: AtomicU64::new(0),
+            keeper_writes: AtomicU64::new(0),
             commit_time_min_ms: AtomicU64::new(0),
-            job_serial: SeededRng::from_seed(parts.client).next_u64().into(),
             unhosted_changes: tokio::sync::Mutex::default(),
-            job_output: RwLock::default(),
             keeper_list: KeeperListCache::default(),
             outboxes: CallOutboxes::default(),
             batches: ServedBatches::new(parts.client),
@@ -271,10 +260,6 @@ impl EntityRuntimeInternals for EntityRuntime {
 
     fn check_kind_access(&self, kind: &str) -> Result<(), Error> {
         self.check_part(|| EntityAddress::access_pattern(kind, ""))
-    }
-
-    fn next_job_serial(&self) -> u64 {
-        self.0.job_serial.fetch_add(1, Ordering::Relaxed)
     }
 
     fn supervisor_of<'a>(&self, actor: &'a Path) -> Option<&'a str> {
@@ -341,18 +326,18 @@ impl EntityRuntimeInternals for EntityRuntime {
         kind.staying().all(|(_, host)| host.offer.version == own.offer.version)
     }
 
-    fn queue_writes(&self) -> u64 {
-        self.0.queue_writes.load(Ordering::Acquire)
+    fn keeper_writes(&self) -> u64 {
+        self.0.keeper_writes.load(Ordering::Acquire)
     }
 
     fn slow_down_commits(&self, time_min_ms: u64) {
         self.0.commit_time_min_ms.store(time_min_ms, Ordering::Relaxed);
     }
 
-    fn queues_version(&self) -> u64 {
-        let writes = self.0.queue_writes.load(Ordering::Acquire);
+    fn keepers_version(&self) -> u64 {
+        let writes = self.0.keeper_writes.load(Ordering::Acquire);
         let claims = self.0.directory.claims_digest(self.0.parts.node);
-        // Until the host has reported a shard, a read of its queues finds none.
+        // Until the host has reported a shard, a read of its keepers finds none.
         let reported = self.0.reports.lock().get(SYSTEM_KIND).map_or(0, |report| report.shards);
         claims.rotate_left(32) ^ (writes << 8) ^ reported as u64
     }
@@ -365,6 +350,10 @@ impl EntityRuntimeInternals for EntityRuntime {
 }
 
 impl EntityRuntime {
+    pub(crate) fn system(&self) -> &dyn SystemKind {
+        &*self.0.parts.system
+    }
+
     pub(crate) fn check_part(&self, name: impl FnOnce() -> String) -> Result<(), Error> {
         match &self.0.rights {
             Some(rights) if rights.has_part_rules() => {
@@ -385,25 +374,25 @@ impl EntityRuntime {
         self.0.parts.stores.open_marked(&marker).await.map(Some)
     }
 
-    /// Makes sure that this node has a recent [list of the queues](keeper_list). Each final deletion needs one before it begins.
+    /// Makes sure that this node has a recent [list of the keepers](keeper_list). Each final deletion needs one before it begins.
     pub(crate) async fn list_keepers(&self, table: &PlacementTable) -> Result<(), Error> {
         let Some((marker, chosen)) = &table.marker else { return Ok(()) };
         let list = &self.0.keeper_list;
         if self.check_kind_access(SYSTEM_KIND).is_err() {
-            list.abandon();
+            list.abandon(self.system());
             return Ok(());
         }
 
-        let listed = list.refresh(&self.0.parts.stores, marker, *chosen).await;
-        if listed.is_err() && marker.name == EMBEDDED && self.do_voters_deny_queues().await {
-            list.abandon();
+        let listed = list.refresh(self.system(), &self.0.parts.stores, marker, *chosen).await;
+        if listed.is_err() && marker.name == EMBEDDED && self.do_voters_deny_keepers().await {
+            list.abandon(self.system());
             return Ok(());
         }
         listed
     }
 
-    /// Returns true if the rules of the voters deny this node the queues. The error of a store does not tell that.
-    async fn do_voters_deny_queues(&self) -> bool {
+    /// Returns true if the rules of the voters deny this node the keepers. The error of a store does not tell that.
+    async fn do_voters_deny_keepers(&self) -> bool {
         let states = format!("{HOSTED_ROWS}{}", rows::states(SYSTEM_KIND));
         let read = self.0.parts.kv.for_new_user().prefix(states).next().await;
         matches!(read, Err(kv::Error::Forbidden(_)))
@@ -415,15 +404,15 @@ impl EntityRuntime {
         self.list_keepers(&table).await
     }
 
-    /// Returns the queues that the deletion of an entity asks beside those in its record.
+    /// Returns the keepers that the deletion of an entity asks beside those in its record.
     pub(crate) fn further_keepers(
         &self,
         entity: &EntityAddress,
         notes: &KeeperNotes,
     ) -> Vec<EntityAddress> {
-        // Without the right to a queue, the store would refuse the whole commit, and so each deletion in the kind.
-        let queues = self.0.keeper_list.keepers_of(entity, notes).into_iter();
-        queues.filter(|queue| self.check_access(queue).is_ok()).collect()
+        // Without the right to a keeper, the store would refuse the whole commit, and so each deletion in the kind.
+        let keepers = self.0.keeper_list.keepers_of(self.system(), entity, notes).into_iter();
+        keepers.filter(|keeper| self.check_access(keeper).is_ok()).collect()
     }
 
     /// Returns the kinds in the placement whose rows this node may read.

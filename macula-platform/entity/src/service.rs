@@ -24,12 +24,12 @@ use crate::rows::record::encode;
 use crate::runtime::EntityRuntime;
 use crate::runtime::batch::{BATCH_CALLS_MAX, BATCHED_LEN_MAX};
 use crate::runtime::condition::HostOperation;
+use crate::system_kind::KeeperText;
 use crate::turn::labels_of;
 use crate::wire::repair::EntityRepair;
 use crate::wire::{
-    BatchedCall, CALL_LEN_MAX, CallAttempt, FOLLOW_REQUEST, IDLE_QUEUE_REQUEST, LabelStatus,
-    NOTICE_LEN_MAX, REPLY_LIMITS, REQUEST_LIMITS, Request, RequestDigest, Response, StoreMarker,
-    VolatileQuery,
+    BatchedCall, CALL_LEN_MAX, CallAttempt, FOLLOW_REQUEST, LabelStatus, NOTICE_LEN_MAX,
+    REPLY_LIMITS, REQUEST_LIMITS, Request, RequestDigest, Response, StoreMarker, VolatileQuery,
 };
 
 /// Handler of the requests of other nodes.
@@ -113,8 +113,9 @@ fn prepare(runtime: &EntityRuntime, caller: &Caller, call: &mut CallAttempt) -> 
         call.message = message.map_err(|error| Error::Invalid(error.to_string()))?;
         call.follower = Some(caller.node().into());
         call.check()?;
-        if call.is_repair() || (call.to.is_keeper() && call.message.name != IDLE_QUEUE_REQUEST) {
-            return Err(Error::Invalid("repairs and queues cannot be followed".to_owned()));
+        let system = runtime.system();
+        if call.is_repair() || (call.to.is_keeper() && !system.may_follow(&call.message)) {
+            return Err(Error::Invalid(system.describe(KeeperText::RefusedFollower)));
         }
     }
 
@@ -144,10 +145,10 @@ fn is_final_deletion(call: &CallAttempt) -> bool {
     call.is_repair() && EntityRepair::decode(&call.message) == Ok(EntityRepair::Erase)
 }
 
-/// Reads the queues for a final deletion, because the host cannot wait for the store when it begins one.
+/// Lists the keepers for a final deletion, because the host cannot wait for the store when it begins one.
 async fn prepare_deletion(runtime: &EntityRuntime) -> Result<(), Response> {
     runtime.list_keepers_as_host().await.map_err(|error| Response::Retry {
-        reason: format!("its owner cannot read the list of queues: {error}"),
+        reason: runtime.system().describe(KeeperText::UnreadList(&error)),
         may_have_run: false,
     })
 }
@@ -211,11 +212,6 @@ fn missed_notice(runtime: &EntityRuntime, node: NodeId, confirmed: u64) -> Respo
     Response::Done(Ok(encode(&notice)))
 }
 
-async fn job_output(runtime: &EntityRuntime, queue: EntityAddress, read: Bytes) -> Response {
-    let Some(source) = runtime.0.job_output.read().clone() else { return Response::NotOwner };
-    Response::Done(source.read(queue, read).await)
-}
-
 fn offer_to_host(runtime: &EntityRuntime, input: Input) -> Result<(), Response> {
     let host = runtime.0.host.read();
     host.as_ref().ok_or(Response::NotOwner)?.try_push(input).map_err(|_full| overloaded())
@@ -257,7 +253,9 @@ async fn execute(
             return Response::Accepted;
         }
         Request::Missed(confirmed) => return missed_notice(runtime, caller.node(), confirmed),
-        Request::JobOutput(queue, read) => return job_output(runtime, queue, read).await,
+        Request::System(keeper, request) => {
+            return Response::Done(runtime.system().serve(keeper, request).await);
+        }
         Request::Labels(kind, shards) => {
             let hosted = runtime.0.kinds.read().get(&*kind).cloned();
             let Some(hosted) = hosted else { return Response::NotOwner };
@@ -372,7 +370,7 @@ fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
         }
         Request::Waiters(address)
         | Request::Problem(address)
-        | Request::JobOutput(address, _)
+        | Request::System(address, _)
         | Request::Withdraw { to: address, .. } => std::slice::from_ref(address),
         Request::Notify(addresses) | Request::Changed(addresses) => addresses,
         Request::Labels(kind, _) | Request::Volatile(VolatileQuery { kind, .. }) => {
@@ -483,7 +481,7 @@ mod tests {
             Request::Changed(vec![to.clone()]),
             Request::Waiters(to.clone()),
             Request::Problem(to.clone()),
-            Request::JobOutput(to.clone(), bytes::Bytes::new()),
+            Request::System(to.clone(), bytes::Bytes::new()),
             Request::Withdraw { to, id, cycle: Vec::new() },
         ]
     }

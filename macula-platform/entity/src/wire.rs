@@ -41,9 +41,6 @@ pub(crate) const REPAIR_REQUEST: &str = "macula.repair";
 /// Name of the request of a follower, whose body is another request. So an owner that would commit its changes refuses it.
 pub const FOLLOW_REQUEST: &str = "macula.follow";
 
-/// Name of the only request with which a queue can be followed. An idle worker sends it.
-pub const IDLE_QUEUE_REQUEST: &str = "macula.queue.idle";
-
 /// Name of the request that derives the labels of an entity again. The body has the labels whose rows may be wrong.
 pub const RELABEL_REQUEST: &str = "macula.relabel";
 
@@ -235,7 +232,7 @@ impl CallAttempt {
         self.once.is_some() || self.is_repair()
     }
 
-    /// Returns false for the calls that go on in an overload: those of handlers, workers, followers and operators.
+    /// Returns false for the calls that go on in an overload: those of handlers, followers and operators, and those to keepers.
     pub(crate) fn can_be_deferred(&self) -> bool {
         self.chain.is_empty() && !self.to.is_keeper() && !self.is_idempotent() && !self.is_repair()
     }
@@ -295,8 +292,9 @@ pub(crate) enum Request {
     Volatile(VolatileQuery),
     /// Asks for a [`MissedNotice`], and confirms the one with this number.
     Missed(u64),
-    /// Reads the output of a job of this queue from the node of its worker.
-    JobOutput(EntityAddress, Bytes),
+    /// Request about this keeper to the system kind of the node, which need not own that keeper.
+    #[serde(rename = "job_output")]
+    System(EntityAddress, Bytes),
 }
 
 /// Changes whose notices have not reached a node.

@@ -13,7 +13,6 @@ use macula_core::stopping::DrainHold;
 use macula_core::supervision::{ChildSpec, ChildSpecInternals as _, Shutdown, Worker};
 use macula_platform_entity::{
     EntityAddress, EntityAddressInternals as _, EntityClient, EntityRuntimeInternals as _, Error,
-    WorkerHold,
 };
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
@@ -28,6 +27,7 @@ use crate::rest::WorkerRest;
 use crate::rows::{JobEntry, decode, job_id};
 use crate::signal::{AttemptPhase, AttemptSignal};
 use crate::wire::{JobPull, QueueDeclaration, Request, TIMEOUT};
+use crate::worker_lease::WorkerLease;
 
 /// Time after which a suspect that still runs no longer keeps other suspects from its node.
 const SUSPECT_TRIAL: Duration = Duration::from_secs(600);
@@ -300,7 +300,7 @@ impl Effects<JobPuller> for PullerEffects {
             }
             Output::Watch(worker, running) => self.spawn(link.watch(worker, running)),
             Output::TakeHold(worker) => self.spawn(async move {
-                Input::Held(Box::pin(WorkerHold::take(&link.jobs.0.entities, worker)).await)
+                Input::Held(Box::pin(WorkerLease::take(&link.jobs.0.entities, worker)).await)
             }),
             Output::RenewHold(hold) => self.spawn(async move {
                 let renewed = Box::pin(hold.renew(&link.jobs.0.entities)).await;

@@ -10,7 +10,7 @@ use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
     EntityBehavior, EntityInstance, EntityRuntime, EntityRuntimeInternals as _, EntityTurn, Error,
-    OwnRows, QUEUE_KIND, RowActions, TurnOutcome, WorkerHold,
+    OwnRows, RowActions, TurnOutcome,
 };
 
 use crate::arrival;
@@ -18,8 +18,10 @@ use crate::batch::JobBatchSize;
 use crate::owner::{
     Event, Input, Output, QueueCommit, QueueOwner, QueueRequest, QueueRows, TableRange,
 };
+use crate::queue_kind::QUEUE_KIND;
 use crate::rows::{decode, encode};
 use crate::wire::Request;
+use crate::worker_lease::WorkerLease;
 
 /// Handlers of the kind whose entities are queues.
 #[derive(derive_more::Debug)]
@@ -112,7 +114,7 @@ impl QueueInstance {
         let without_hold = if overdue.is_empty() {
             BTreeSet::new()
         } else {
-            Box::pin(WorkerHold::missing(&self.entities, overdue)).await
+            Box::pin(WorkerLease::missing(&self.entities, overdue)).await
         };
         self.owner.set_without_hold(without_hold);
 

@@ -1,14 +1,13 @@
 //! Cancellation of a job by a program, or by the commit of an entity.
 
 use macula_platform_entity::{
-    CANCEL_JOB_PREFIX, EntityMessage, EntityRuntime, EntityRuntimeInternals as _, Error,
-    TurnActions,
+    EntityMessage, EntityRuntime, EntityRuntimeInternals as _, Error, TurnActions,
 };
 
 use crate::arrival;
 use crate::client::address;
 use crate::operator::QueueRef;
-use crate::wire::{Request, TIMEOUT};
+use crate::wire::{CANCEL_JOB_PREFIX, Request, TIMEOUT};
 
 impl QueueRef {
     /// Cancels a job, whether it waits or runs. Returns false if the job has ended before, also as a dead letter.

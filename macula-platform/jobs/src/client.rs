@@ -7,9 +7,7 @@ use std::time::Instant;
 
 use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
-use macula_platform_entity::{
-    EntityAddress, EntityRuntime, Error, QUEUE_KIND, check_name, read_states,
-};
+use macula_platform_entity::{EntityAddress, EntityRuntime, Error, check_name, read_states};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -17,6 +15,7 @@ use tokio::sync::watch;
 use crate::origin::JobTelemetry;
 use crate::outbox::JobOutbox;
 use crate::output::NodeOutput;
+use crate::queue_kind::QUEUE_KIND;
 use crate::record::QueueRecord;
 use crate::status::QueueStatus;
 use crate::waiters::QueueWaiters;

@@ -18,6 +18,7 @@ use crate::job::{Enqueued, Finished, Job, JobReport, encode};
 use crate::limits::ceil_ms;
 use crate::outbox;
 use crate::priority::Priority;
+use crate::queue_kind::QueueKind;
 use crate::rows::{ENTITY_NUMBERS, JobDigest, ReportTarget, job_id};
 use crate::wire::{NewJob, Request, TIMEOUT};
 
@@ -219,7 +220,8 @@ impl<E, J: Job> EntityEnqueue<'_, E, J> {
     #[must_use]
     pub fn id(mut self) -> String {
         // Consecutive numbers share the pages of the index. Two processes practically never meet among 2^62 of them.
-        let offset = self.entities.next_job_serial() % (ENTITY_NUMBERS.end - ENTITY_NUMBERS.start);
+        let serial = QueueKind::of(self.entities).next_job_serial();
+        let offset = serial % (ENTITY_NUMBERS.end - ENTITY_NUMBERS.start);
         self.new.job.id = ENTITY_NUMBERS.start + offset;
 
         // The drop fails the request if the name is invalid.

@@ -12,7 +12,7 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire;
-use macula_platform_entity::{EncodedFollower, EntityAddress, Error, read_job_output};
+use macula_platform_entity::{EncodedFollower, EntityAddress, Error, SystemAccess};
 use serde::de::DeserializeOwned;
 
 use crate::client::{Jobs, address};
@@ -256,7 +256,7 @@ impl OutputReader {
 
         let read = encode(&OutputRead { job, from: cursor, waits });
         let reply =
-            read_job_output(&self.queue.jobs.0.entities, node, to, read, READ_TIMEOUT).await;
+            SystemAccess(&self.queue.jobs.0.entities).call_node(node, to, read, READ_TIMEOUT).await;
         match reply.and_then(|reply| decode("the output", &reply)) {
             Ok(Some(page)) => self.progress.on_page(page),
             Ok(None) => self.progress.on_no_output(),

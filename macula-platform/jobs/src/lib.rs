@@ -13,6 +13,7 @@
 //! | output of attempts | `output` on the node of the worker, and `follow` |
 //! | operators | `operator`, `selection`, `status` |
 //! | interface to the node | `node` |
+//! | interface to the crate of entities | `queue_kind` |
 //! | earlier releases | `compat` |
 
 // Design decisions: `docs/design.md#jobs`.
@@ -48,6 +49,7 @@ mod output;
 mod owner;
 mod priority;
 mod proto;
+mod queue_kind;
 mod record;
 mod rest;
 mod rows;
@@ -59,6 +61,7 @@ mod tests;
 mod waiters;
 mod waits;
 mod wire;
+mod worker_lease;
 
 pub use actor::{further_worker, queue_worker};
 pub use bulk::EnqueueAllError;
@@ -77,4 +80,9 @@ pub use priority::Priority;
 pub use selection::JobSelection;
 pub use status::{JobPage, JobState, QueueOptionStatus, QueueStatus, ScheduleStatus, StoredJob};
 #[doc(hidden)]
-pub use {behavior::QueueBehavior, config::QueueSpec, origin::JobTelemetry};
+pub use {
+    behavior::QueueBehavior,
+    config::QueueSpec,
+    origin::JobTelemetry,
+    queue_kind::{QUEUE_KIND, QueueKind},
+};

@@ -6,9 +6,7 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignal;
-use macula_platform_entity::{
-    EntityAddress, EntityRuntime, EntityRuntimeInternals as _, Error, serve_job_output,
-};
+use macula_platform_entity::{EntityAddress, EntityRuntime, EntityRuntimeInternals as _, Error};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -18,6 +16,7 @@ use crate::enqueue::Enqueue;
 use crate::job::Job;
 use crate::origin::JobTelemetry;
 use crate::output::NodeOutput;
+use crate::queue_kind::QueueKind;
 use crate::status::QueueStatus;
 
 /// Time between two reads of all queues, for each queue that this node owns, in milliseconds.
@@ -52,7 +51,7 @@ pub trait JobsInternals {
 impl JobsInternals for Jobs {
     fn new(entities: EntityRuntime, drain: DrainSignal, seed: u64) -> Self {
         let output = NodeOutput::new(drain.clone(), seed);
-        serve_job_output(&entities, Arc::<NodeOutput>::clone(&output));
+        QueueKind::of(&entities).set_output(Arc::clone(&output));
 
         Self(Arc::new(Shared {
             entities,
@@ -78,7 +77,7 @@ impl JobsInternals for Jobs {
     }
 
     async fn owned_queues(&self) -> Result<Vec<QueueStatus>, Error> {
-        let version = self.0.entities.queues_version();
+        let version = self.0.entities.keepers_version();
         let is_stale = {
             let owned = self.0.owned.lock();
             let further = if owned.version == version { UNCHANGED_PAUSE } else { Duration::ZERO };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use macula_platform_entity::{Error, UnhostedCall, answer_for_queue};
+use macula_platform_entity::{Error, SystemAccess, UnhostedCall};
 use serde::de::DeserializeOwned;
 
 use crate::arrival;
@@ -153,7 +153,7 @@ impl QueueRef {
 
         // Deleted entities may have waited for the jobs of this queue. After a failure, the next deletion answers them.
         let to = address(None, &self.name)?;
-        drop(Box::pin(answer_for_queue(&self.jobs.0.entities, &to)).await);
+        drop(Box::pin(SystemAccess(&self.jobs.0.entities).answer_deletions(&to)).await);
         Ok(())
     }
 

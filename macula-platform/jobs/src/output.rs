@@ -15,10 +15,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::network::BoxedFuture;
 use macula_core::stopping::DrainSignal;
 use macula_core::wire;
-use macula_platform_entity::{EntityAddress, Error, JobOutputSource};
+use macula_platform_entity::{EntityAddress, Error};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -178,35 +177,32 @@ impl NodeOutput {
     pub(crate) fn used_len(&self) -> usize {
         self.logs.lock().len
     }
-}
 
-impl JobOutputSource for NodeOutput {
-    fn read(&self, queue: EntityAddress, read: Bytes) -> BoxedFuture<'_, Result<Bytes, Error>> {
-        Box::pin(async move {
-            let OutputRead { job, from, waits } =
-                wire::decode(&read).map_err(|error| Error::Invalid(error.to_string()))?;
-            let key = OutputKey { job, queue };
+    /// Answers the encoded read of a node that has the right to the queue.
+    pub(crate) async fn read(&self, queue: EntityAddress, read: Bytes) -> Result<Bytes, Error> {
+        let OutputRead { job, from, waits } =
+            wire::decode(&read).map_err(|error| Error::Invalid(error.to_string()))?;
+        let key = OutputKey { job, queue };
 
-            if waits && let Ok(_permit) = self.waiting_reads.try_acquire() {
-                tokio::select! {
-                    biased;
-                    () = self.until_news(&key, from) => {}
-                    // An open call would delay the drain.
-                    () = self.drain.begun() => {}
-                    () = tokio::time::sleep(READ_WAIT) => {}
-                }
+        if waits && let Ok(_permit) = self.waiting_reads.try_acquire() {
+            tokio::select! {
+                biased;
+                () = self.until_news(&key, from) => {}
+                // An open call would delay the drain.
+                () = self.drain.begun() => {}
+                () = tokio::time::sleep(READ_WAIT) => {}
             }
+        }
 
-            let logs = self.logs.lock();
-            let page = match logs.by_job.get(&key) {
-                Some(log) => Some(log.page(from)),
-                // While the job runs, a silent attempt is an earlier one.
-                None if waits => None,
-                None => logs.silent.iter().rfind(|it| it.key == key).map(SilentAttempt::page),
-            };
-            drop(logs);
-            Ok(encode(&page))
-        })
+        let logs = self.logs.lock();
+        let page = match logs.by_job.get(&key) {
+            Some(log) => Some(log.page(from)),
+            // While the job runs, a silent attempt is an earlier one.
+            None if waits => None,
+            None => logs.silent.iter().rfind(|it| it.key == key).map(SilentAttempt::page),
+        };
+        drop(logs);
+        Ok(encode(&page))
     }
 }
 

@@ -21,7 +21,7 @@
 //! lease. So [`Timer::Lease`] is right if owners that count all the time cannot get there earlier. Two events move it:
 //!
 //! - **A reply to a pull.** The count was zero after the sending of the pull. That gives four fifths of the lease.
-//! - **A renewal of the [hold](WorkerHold)**, which a worker takes when a reply is overdue. Beyond [`UNCHECKED_SILENCE_S`],
+//! - **A renewal of the [hold](WorkerLease)**, which a worker takes when a reply is overdue. Beyond [`UNCHECKED_SILENCE_S`],
 //!   an owner counts a second only after a linearizable read has found no hold. So the count has stood still since the hold
 //!   was written, and the time that was left then is still left at the sending of the renewal.
 //!
@@ -33,12 +33,13 @@ use std::time::{Duration, Instant};
 
 use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
-use macula_platform_entity::{Error, WorkerHold};
+use macula_platform_entity::Error;
 
 use crate::limits::{RESULTS_LEN, STANDBY_TTL, UNCHECKED_SILENCE_S, ceil_ms};
 use crate::record::JobClaim;
 use crate::rows::JobEntry;
 use crate::wire::{AttemptEnd, JobPull, PullReply};
+use crate::worker_lease::WorkerLease;
 
 /// Longest time between two pulls.
 pub(crate) const PULL_INTERVAL: Duration = Duration::from_secs(2);
@@ -83,7 +84,7 @@ pub(crate) enum Input {
     Ended(JobClaim, AttemptEnd),
     /// A handler has returned. A blocking one may do so long after its time limit.
     Freed,
-    Held(Result<WorkerHold, Error>),
+    Held(Result<WorkerLease, Error>),
     /// A rest begins or ends. During a rest, the queue has no job that can start.
     Rest(bool),
     Drain(bool),
@@ -110,8 +111,8 @@ pub(crate) enum Output {
     Watch(u64, Vec<JobClaim>),
     /// Takes a hold for the worker with this id.
     TakeHold(u64),
-    RenewHold(WorkerHold),
-    ReleaseHold(WorkerHold),
+    RenewHold(WorkerLease),
+    ReleaseHold(WorkerLease),
     Stopped,
 }
 
@@ -139,7 +140,7 @@ enum PullerPhase {
 
 #[derive(Debug, Default)]
 struct HoldProgress {
-    taken: Option<WorkerHold>,
+    taken: Option<WorkerLease>,
     /// Time for which the claims are safe after a renewal of that hold.
     time_left: Duration,
     /// Time at which the request in flight was sent.
@@ -456,7 +457,7 @@ impl JobPuller {
         }
     }
 
-    fn finish_hold(&mut self, now: Instant, result: Result<WorkerHold, Error>) {
+    fn finish_hold(&mut self, now: Instant, result: Result<WorkerLease, Error>) {
         let Some(sent_at) = self.hold.sent_at.take() else { return };
         if self.timers.get(Timer::Hold).is_none() {
             let wait = if result.is_ok() { self.hold.time_left / 4 } else { Duration::ZERO };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use macula_core::identity::NodeId;
 use macula_core::supervision::Backoff;
-use macula_platform_entity::{EntityAddress, Error, QueueSenders};
+use macula_platform_entity::{EntityAddress, Error, SenderKinds};
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::encoded_as_tuple;
@@ -212,6 +212,46 @@ impl JobErasures {
     }
 }
 
+/// Kinds whose entities may have jobs or results in a queue. The state of the queue has this, so backups have it too.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct QueueSenders {
+    /// Version of the queue's rows that this describes. An owner of release 0.4.0 leaves it behind.
+    pub(crate) version: u64,
+    /// Key at which the pass that collects the kinds goes on; `None` if they are complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) cursor: Option<String>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    kinds: BTreeSet<String>,
+    /// Kinds of the entities that are outside of the queue's tenant.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    foreign_kinds: BTreeSet<String>,
+}
+
+impl QueueSenders {
+    /// Notes that the queue with a name has a job of an entity.
+    pub(crate) fn insert(&mut self, queue: &str, entity: &EntityAddress) {
+        let is_foreign = SenderKinds::is_foreign(queue, entity);
+        let kinds = if is_foreign { &mut self.foreign_kinds } else { &mut self.kinds };
+        if !kinds.contains(entity.kind()) {
+            kinds.insert(entity.kind().to_owned());
+        }
+    }
+
+    /// Returns true if the queue is known to have no job of an entity.
+    pub(crate) fn are_none(&self) -> bool {
+        self.cursor.is_none() && self.kinds.is_empty() && self.foreign_kinds.is_empty()
+    }
+
+    /// Returns the kinds; `None` unless they are complete for this version of the queue's rows.
+    pub(crate) fn into_kinds(self, version: u64) -> Option<SenderKinds> {
+        if self.version != version || self.cursor.is_some() {
+            return None;
+        }
+        Some(SenderKinds { own: self.kinds, foreign: self.foreign_kinds })
+    }
+}
+
 /// Entities whose ids have a prefix.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ErasedEntities {
@@ -344,7 +384,6 @@ pub(crate) struct QueueRecord {
     pub(crate) marks_until_ms: u64,
     pub(crate) index: JobIndex,
     pub(crate) retention: JobRetention,
-    /// The crate of entities reads this field, `version`, `bytes` and the `next_result` of `retention`.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) senders: QueueSenders,
     /// Time of the entity's reminder.

@@ -10,16 +10,14 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::driver::InputQueue;
 use macula_core::network::BoxedFuture;
-use macula_platform_entity::{
-    EncodedFollower, EntityAddress, EntityMessage, EntityRuntime, IDLE_QUEUE_REQUEST,
-};
+use macula_platform_entity::{EncodedFollower, EntityAddress, EntityMessage, EntityRuntime};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, sleep_until};
 
 use crate::proto::{DECLARE_INTERVAL, Input};
 use crate::rows::{decode, encode};
-use crate::wire::{IdleReply, QueueDeclaration, Request, TIMEOUT};
+use crate::wire::{IDLE_QUEUE_REQUEST, IdleReply, QueueDeclaration, Request, TIMEOUT};
 
 /// Time from the first declaration to the first try to rest. Many workers may start together, and must not all poll.
 const START_DELAY: Duration = Duration::from_secs(1);

@@ -7,9 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macula_platform_entity::{
-    EncodedFollower, EntityAddress, EntityMessage, Error, IDLE_QUEUE_REQUEST,
-};
+use macula_platform_entity::{EncodedFollower, EntityAddress, EntityMessage, Error};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
@@ -17,7 +15,7 @@ use crate::client::Jobs;
 use crate::limits::AWAITED_JOBS_MAX;
 use crate::rows::encode;
 use crate::status::StoredJob;
-use crate::wire::{EndedJob, EndedJobsReply, Request, TIMEOUT};
+use crate::wire::{EndedJob, EndedJobsReply, IDLE_QUEUE_REQUEST, Request, TIMEOUT};
 
 /// Pause after a round of questions, for each job in it, in microseconds. The pause bounds the load on the owner.
 const PAUSE_US: u64 = 20;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::wire::{Limits, validate};
 use macula_platform_entity::{
-    CANCEL_JOB_PREFIX, DETACHED_JOB_REQUEST, ERASE_JOBS_REQUEST, EntityAddress, EntityClient,
-    EntityMessage, EntityRequest, EntityRuntime, Error, InboxOrigin, check_name,
+    ERASE_ITEMS_REQUEST, EntityAddress, EntityClient, EntityMessage, EntityRequest, EntityRuntime,
+    Error, InboxOrigin, check_name,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,15 @@ use crate::origin::TRACE_LEN_MAX;
 use crate::record::{ErasedEntities, JobClaim, QueueOptions};
 use crate::rows::{ENTITY_NUMBERS, JobDigest, JobEntry, decode, encode};
 use crate::status::{JobPosition, JobState, StoredJob};
+
+/// Name of a message with a job of the request that deletes its entity. Such a job belongs to no entity.
+pub(crate) const DETACHED_JOB_REQUEST: &str = "macula.detached-job";
+
+/// Beginning of the name of a message that cancels a job. The number of the job follows.
+pub(crate) const CANCEL_JOB_PREFIX: &str = "macula.cancel-job.";
+
+/// Name of the only request with which a queue can be followed.
+pub(crate) const IDLE_QUEUE_REQUEST: &str = "macula.queue.idle";
 
 /// Default time limit of a request: enough for a takeover after a crash.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -430,7 +439,7 @@ impl Request {
 
     /// Completes the request in the message of an entity by the name and the origin of that message.
     pub(crate) fn set_origin(&mut self, name: &str, origin: &InboxOrigin) {
-        if name == ERASE_JOBS_REQUEST {
+        if name == ERASE_ITEMS_REQUEST {
             *self = Self::Erase(origin.clone());
         }
         if let Some(job) = name.strip_prefix(CANCEL_JOB_PREFIX).and_then(|it| it.parse().ok()) {

@@ -8,7 +8,7 @@ use macula_infra::trace;
 use macula_platform::entity::{
     EntityRuntime, EntityRuntimeInternals as _, EntityRuntimeParts, EntityService, EntityStores,
 };
-use macula_platform::jobs::{JobTelemetry, Jobs, JobsInternals as _};
+use macula_platform::jobs::{JobTelemetry, Jobs, JobsInternals as _, QueueKind};
 use macula_platform::kv::Kv;
 
 use super::entity_topics::QueueingPublisher;
@@ -33,6 +33,7 @@ pub(super) fn runtime(
         stores: stores(config, kv)?,
         port: Arc::new(mesh.port_client(PORT)),
         publisher: Arc::new(QueueingPublisher::new(mesh.pubsub().clone())),
+        system: Arc::new(QueueKind::new(client)),
         drain: mesh.drain_signal().clone(),
         client,
     }))

@@ -24,12 +24,12 @@ use crate::kind::KindRuntime;
 use crate::label_value::check_labels;
 use crate::proto::host::{self, ActivationId, ActorEvent, CallResponder};
 use crate::runtime::EntityRuntime;
+use crate::system_kind::SystemKind;
 use crate::turn::{
-    CALLER, CallingTurn, CommitBarrier, EntityInstance, EntityTurn, TurnOutcome, labels_of,
-    unchecked_labels,
+    CALLER, CallingTurn, CommitBarrier, EntityInstance, EntityTurn, TurnActions, TurnOutcome,
+    labels_of, unchecked_labels,
 };
 use crate::wire::RELABEL_REQUEST;
-use crate::wire::erasure::note_keepers;
 
 /// Shortest delay before a request to the supervisor is repeated.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
@@ -176,7 +176,7 @@ impl EntityActor {
                 labels => labels?,
             });
         }
-        note_keepers(&mut outcome.actions);
+        note_keepers(self.runtime.system(), &mut outcome.actions);
         if outcome.actions.deletes {
             Box::pin(self.runtime.list_keepers_as_host()).await?;
         }
@@ -237,6 +237,17 @@ impl EntityActor {
             && supervisor.terminate_child(key).await == Err(AdminError::Busy)
         {
             sleep(RETRY_DELAY_MIN).await;
+        }
+    }
+}
+
+/// Notes the keepers that get items of a turn. The items of a deleting turn belong to no entity, so that they outlast the deletion.
+fn note_keepers(system: &dyn SystemKind, actions: &mut TurnActions) {
+    for (keeper, message) in actions.messages.iter_mut().filter(|(to, _)| to.is_keeper()) {
+        if actions.deletes {
+            system.detach(message);
+        } else if system.is_item(message) {
+            actions.keepers.insert(keeper.clone());
         }
     }
 }

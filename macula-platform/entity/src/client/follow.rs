@@ -124,7 +124,7 @@ impl ViewReader {
             return FOLLOW_INTERVAL;
         }
 
-        // Workers that have begun together read at different times.
+        // A keeper notifies of each change, so this read is rare. Followers that have begun together read at different times.
         FOLLOW_INTERVAL_MAX - Duration::from_secs(2 * u64::from(to.shard_number()))
     }
 

@@ -64,7 +64,7 @@ impl RowLink {
         self.watch = None;
     }
 
-    /// Returns true if an encoding gets the reference. Macula's own messages, jobs and replies are no text.
+    /// Returns true if an encoding gets the reference. Macula's own messages and replies are no text.
     pub(super) fn shows_reference(&self, is_text: bool) -> bool {
         IN_STATE_CODEC.try_with(|()| ()).is_ok() || (self.is_projected && is_text)
     }

@@ -20,16 +20,23 @@ use tokio::time::sleep;
 
 use super::faults::{FaultRates, FaultyPort, FaultyStore, MemoryStore, SharedRates};
 use super::host_faults::{HostFaults, WithFaults};
+use super::system_kind::PlainSystemKind;
 use crate::rows::record::EntityRecord;
 use crate::{
     Config, EmbeddedStore, EntityAddress, EntityBehavior, EntityPublisher, EntityRuntime,
     EntityRuntimeInternals as _, EntityRuntimeParts, EntityService, EntityStore, EntityStores,
-    KindOptions, host_kind, host_worker, projection_workers,
+    KindOptions, SystemKind, host_kind, host_worker, projection_workers,
 };
 
 /// Program of the hosts, with the observations of its handlers.
 pub trait HostProgram: Default {
     fn kinds(&self, runtime: &EntityRuntime) -> Vec<(&'static str, Box<dyn EntityBehavior>)>;
+
+    /// Returns the system kind of one node, also of one that hosts nothing.
+    #[must_use]
+    fn system_kind(_seed: u64) -> Arc<dyn SystemKind> {
+        Arc::new(PlainSystemKind)
+    }
 }
 
 #[derive(Debug)]
@@ -101,7 +108,7 @@ impl ClusterSetup {
 
 pub const CALLER: u8 = 10;
 
-fn runtime(
+fn runtime<P: HostProgram>(
     world: &World,
     number: u8,
     setup: &ClusterSetup,
@@ -125,6 +132,7 @@ fn runtime(
         kv,
         port: Arc::new(FaultyPort(Arc::new(port), Arc::clone(rates))),
         publisher: Arc::new(NoSubscribers),
+        system: P::system_kind(number.into()),
         drain: DrainSignal::default(),
         client: number.into(),
     });
@@ -176,7 +184,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
         };
         let rates = Arc::new(Mutex::new(rates));
         let memory = Arc::default();
-        let caller = runtime(&world, CALLER, &setup, (&rates, &memory));
+        let caller = runtime::<P>(&world, CALLER, &setup, (&rates, &memory));
         let mut cluster = Self {
             world,
             hosts: BTreeMap::new(),
@@ -205,7 +213,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
     pub async fn add_host(&mut self) -> u8 {
         self.last_number += 1;
         let runtime =
-            runtime(&self.world, self.last_number, &self.setup, (&self.rates, &self.memory));
+            runtime::<P>(&self.world, self.last_number, &self.setup, (&self.rates, &self.memory));
         let backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(1));
         let mut root = Supervisor::new("root").unwrap().intensity(100, Duration::from_secs(1));
         let mut kinds = Vec::new();

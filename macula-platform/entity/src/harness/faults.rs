@@ -292,8 +292,9 @@ impl EntityStore for FaultyStore {
             self.1.lock().invalid_commit = Some(format!("several partitions in {commit:?}"));
         }
 
-        let is_of_queue = matches!(&*commit.fences, [(fence, _)] if fence.starts_with(SYSTEM_KIND));
-        let is_wide = is_of_queue && self.takes_wide_commits();
+        let is_of_keeper =
+            matches!(&*commit.fences, [(fence, _)] if fence.starts_with(SYSTEM_KIND));
+        let is_wide = is_of_keeper && self.takes_wide_commits();
         let rows_max = if is_wide { WIDE_COMMIT_ROWS_MAX } else { COMMIT_ROWS_MAX };
         let keys: BTreeSet<_> = commit.writes.iter().map(|(key, _)| key).collect();
         let values = commit.writes.iter().flat_map(|(_, value)| value).map(Bytes::len);

@@ -9,6 +9,7 @@ mod search;
 mod unhosted;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::clock::format_duration;
@@ -18,9 +19,10 @@ use macula_platform_store::kv::Kv;
 use crate::address::{EntityAddress, check_name};
 use crate::error::Error;
 use crate::runtime::EntityRuntime;
+use crate::system_kind::{EntitySelection, KeeperText};
 pub use run::DeletionProgress;
 use run::{DeletionObserver, DeletionRun, DeletionTarget};
-use search::{EntitySelection, PrefixSearch};
+use search::PrefixSearch;
 
 /// Default time limit of a deletion.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -148,12 +150,14 @@ impl EntityDeletion {
 
     async fn run(self) -> Result<u64, Error> {
         let kv = self.runtime.0.parts.kv.for_new_user();
+        let system = Arc::clone(&self.runtime.0.parts.system);
         let Self { timeout, purges, .. } = self;
 
         let progress = self.run_until_timeout().await?;
         if !progress.is_finished && progress.is_accepted {
+            let unfinished = system.describe(KeeperText::UnfinishedDeletion);
             return Err(Error::Unknown(format!(
-                "the entity is deleted, but its rows or jobs are not gone yet ({progress}). The hosts go on removing them. \
+                "{unfinished} ({progress}). The hosts go on removing them. \
                  If you repeat the deletion, it also deletes a new entity with that id"
             )));
         }

@@ -25,6 +25,7 @@ use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::{EntityStore, StoreCommit};
+use crate::system_kind::KeeperText;
 use crate::wire::repair::{DROPS_MAX, EntityRepair};
 use crate::wire::{EntityMessage, REPAIR_REQUEST};
 
@@ -58,9 +59,9 @@ impl EntityRuntime {
                 return Err(too_long(state.len()));
             }
             repair if address.is_keeper() && repair != EntityRepair::Retry => {
-                return Err(Error::Invalid(format!(
-                    "{address} is a queue, and this repair would lose its jobs: use `macula job`"
-                )));
+                return Err(Error::Invalid(
+                    self.system().describe(KeeperText::RefusedRepair(address)),
+                ));
             }
             repair => vec![repair],
         };
@@ -235,7 +236,7 @@ async fn repair_rows(
 
     record.prune(now_ms);
     record.prune_failures();
-    // Only a host notes the queues of the record for its kind.
+    // Only a host notes the keepers of the record for its kind.
     if record.obsolete_ms().is_some_and(|at_ms| at_ms <= now_ms) && !record.has_keepers() {
         record.clear_history();
     }

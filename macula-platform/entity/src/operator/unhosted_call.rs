@@ -1,4 +1,4 @@
-//! Calls to a queue that no node hosts. The caller's node runs the turn, and uses the store itself.
+//! Calls to a keeper that no node hosts. The caller's node runs the turn, and uses the store itself.
 //!
 //! A change takes an epoch of the shard before its first read, as a repair does. So its commit fails if a host or another
 //! operator has come since. Reminders and waiting messages stay for the next host.

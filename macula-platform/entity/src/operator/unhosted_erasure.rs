@@ -1,6 +1,6 @@
 //! Final deletion of an entity that has no owner.
 //!
-//! Each commit leaves a record with which an owner can go on. The receipts of queues wait for that owner, or for [`continue_erasure`].
+//! Each commit leaves a record with which an owner can go on. The receipts of keepers wait for that owner, or for [`continue_erasure`].
 
 use std::collections::BTreeMap;
 
@@ -40,10 +40,10 @@ pub(super) async fn erase_rows(
     let had_content = decoded.as_ref().is_none_or(EntityRecord::has_content);
     let mut record = decoded.unwrap_or_default();
 
-    // An earlier record of the entity may have named these queues.
+    // An earlier record of the entity may have named these keepers.
     Box::pin(runtime.list_keepers(table)).await?;
-    for queue in runtime.further_keepers(address, &table.keeper_notes) {
-        record.note_keeper(queue.id());
+    for keeper in runtime.further_keepers(address, &table.keeper_notes) {
+        record.note_keeper(keeper.id());
     }
 
     let page = read_inbox(store, address, rows::inbox(address)).await?;
@@ -61,7 +61,7 @@ pub(super) async fn erase_rows(
     Ok((had_content || had_messages).into())
 }
 
-/// Does the steps of a deletion that has begun, as far as the queues have answered. A new entity with that id keeps all it has.
+/// Does the steps of a deletion that has begun, as far as the keepers have answered. A new entity with that id keeps all it has.
 pub(super) async fn continue_erasure(
     store: &dyn EntityStore,
     epoch: u64,
@@ -73,7 +73,7 @@ pub(super) async fn continue_erasure(
     advance(store, epoch, address, record, writes, page).await.map(drop)
 }
 
-/// Passes over the inbox from its first page on, asks the queues, and removes rows. Returns true if a message was dropped.
+/// Passes over the inbox from its first page on, asks the keepers, and removes rows. Returns true if a message was dropped.
 async fn advance(
     store: &dyn EntityStore,
     epoch: u64,

@@ -11,7 +11,7 @@
 //! | a host that works goes on, and takes free shards | the outdated host would take them otherwise |
 //! | no shard of its kind moves for the balance | the outdated host would claim each shard that moves |
 //! | its entities get no calls | that host does not know all requests |
-//! | final deletions, copies and adoptions of a store, and holds of workers fail | that host would not do its part |
+//! | final deletions, copies and adoptions of a store, and leases of the system kind fail | that host would not do its part |
 //! | no label of its kind counts as complete | that host withdraws no label |
 //!
 //! Nothing keeps an outdated host from claiming a free shard. But such a host cannot decode a record that it would damage.
@@ -23,7 +23,7 @@ use macula_core::identity::NodeId;
 use super::table::{HostOffer, PlacementTable};
 use crate::error::Error;
 
-/// Oldest release whose hosts, callers and workers work beside this one.
+/// Oldest release whose hosts and callers work beside this one.
 const PREVIOUS_RELEASE: MinorRelease = MinorRelease { major: 0, minor: 4 };
 
 /// Ability that a host announces. Each has a flag of its own in the offer.
@@ -80,7 +80,7 @@ impl OutdatedHost {
 }
 
 impl PlacementTable {
-    /// Returns an outdated host of any kind. Kinds use each other, for example by calls and by jobs.
+    /// Returns an outdated host of any kind. Kinds use each other, for example by calls and by messages.
     pub(crate) fn outdated_host(&self) -> Option<OutdatedHost> {
         self.kinds.iter().find_map(|(kind, table)| {
             Some(OutdatedHost { node: *table.outdated.first()?, kind: Arc::clone(kind) })

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 use super::capabilities::OutdatedHost;
 use super::table::{COPY_KEY, KindTable, PlacementTable, ShardClaim};
-use crate::address::{EntityAddress, SYSTEM_KIND};
+use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::millis;
 
@@ -298,16 +298,16 @@ async fn catch_up(
 
 /// Publishes the table, and again after each change, until the watch fails.
 ///
-/// The holds of workers are no part of the table, so the published revision may be older than theirs.
+/// The keys of the system kind are no part of the table, so the published revision may be older than theirs.
 async fn publish_changes(
     mut table: PlacementTable,
     mut watch: Watch,
     view: &watch::Sender<TableView>,
 ) {
     drop(view.send_replace(Ok(Arc::new(table.clone()))));
-    let holds = format!("{PLACEMENT}kinds/{SYSTEM_KIND}/hold/");
+    let skipped = super::table::system_keys();
     while let Ok(events) = watch.request(true).await {
-        if events.iter().any(|event| !event.key.starts_with(holds.as_bytes())) {
+        if events.iter().any(|event| !event.key.starts_with(skipped.as_bytes())) {
             apply(&mut table, &events);
             drop(view.send_replace(Ok(Arc::new(table.clone()))));
         }
@@ -316,8 +316,11 @@ async fn publish_changes(
 
 #[cfg(test)]
 mod tests {
+    use macula_platform_store::kv::StoreClientInternals as _;
+    use macula_platform_store::kv::command::{Txn, TxnOp};
+
     use super::{Arc, Duration, KindTable, sleep};
-    use crate::WorkerHold;
+    use crate::SystemAccess;
     use crate::tests::cluster::AccountCluster;
 
     #[tokio::test(start_paused = true)]
@@ -341,13 +344,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn hold_does_not_publish_the_table() {
+    async fn system_key_does_not_publish_the_table() {
         let cluster = AccountCluster::of(0).await;
         let mut view = cluster.caller.0.directory.subscribe();
         drop(view.wait_for(Result::is_ok).await.unwrap());
 
-        let hold = WorkerHold::take(&cluster.caller, 1).await.unwrap();
-        hold.release(&cluster.caller).await;
+        let kv = SystemAccess(&cluster.caller).kv();
+        let key = SystemAccess::key_prefix() + "1/1";
+        let lease = kv.grant_private(Duration::from_secs(10)).await.unwrap().lease;
+        let put = TxnOp::Put { key: key.into(), value: "".into(), lease: Some(lease) };
+        kv.txn(Txn { then: vec![put], ..Txn::default() }).await.unwrap();
+        kv.revoke(lease).await.unwrap();
         sleep(Duration::from_secs(1)).await;
         assert!(!view.has_changed().unwrap());
     }

@@ -7,9 +7,9 @@
 //! | `kinds/KIND/host/NODE` | version of the host, whether it leaves, and why | that of the host |
 //! | `kinds/KIND/shard/NUMBER` | the owner | that of the owner |
 //! | `kinds/KIND/labels` | the labels whose rows are complete | none |
-//! | `kinds/KIND/queue/SCOPE/NAME` | none: the queue may have [jobs without a record](super::keeper_notes) | none |
+//! | `kinds/KIND/queue/SCOPE/NAME` | none: the keeper may have [items without a record](super::keeper_notes) | none |
 //! | `kinds/KIND/projection/NAME` | the stamp by which a projection notices the restore of a database. The table skips it | none |
-//! | `kinds/macula-jobs/hold/WORKER/LEASE` | none: a worker of jobs lives. The table skips these keys | its own |
+//! | `kinds/macula-jobs/hold/...` | defined by the [system kind](crate::system_kind). The table skips these keys | any |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use macula_platform_store::kv::limits::PLACEMENT;
 use serde::{Deserialize, Serialize};
 
 use super::keeper_notes::{KeeperNote, KeeperNotes};
-use crate::address::ShardId;
+use crate::address::{SYSTEM_KIND, ShardId};
 use crate::limits::SHARDS;
 use crate::wire::StoreMarker;
 
@@ -173,6 +173,11 @@ impl KindTable {
     pub(crate) fn has_successor(&self, node: NodeId) -> bool {
         self.staying().any(|(other, _)| *other != node)
     }
+}
+
+/// Returns the prefix of the keys of the system kind, which are no part of the table.
+pub(crate) fn system_keys() -> String {
+    format!("{PLACEMENT}kinds/{SYSTEM_KIND}/hold/")
 }
 
 impl PlacementTable {

@@ -1,4 +1,4 @@
-//! Rows that belong to one entity beside its record, and change with its commits. Collections and queues keep their entries there.
+//! Rows that belong to one entity beside its record, and change with its commits. Collections and keepers keep their entries there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -215,7 +215,7 @@ pub struct RowActions {
     pub garbage: BTreeMap<u64, u64>,
     /// Bytes by which the tenant's use of its quota changes. Without growth, a full store takes the commit.
     pub growth: i64,
-    /// Approximate length of the values that a queue deletes, in bytes.
+    /// Approximate length of the values that a keeper deletes, in bytes.
     pub freed_len: usize,
     /// True if a full store refuses the commit, also without growth.
     pub needs_space: bool,

@@ -1,5 +1,5 @@
 //! Bytes that count against the quota of a tenant: its records with their labels and failures, its stored replies, the
-//! waiting messages that it has sent, and the rows of its collections and queues.
+//! waiting messages that it has sent, and the rows of its collections and keepers.
 //!
 //! An expired reply stays in the store until its entity is in memory again. So a measurement either counts such a reply, or
 //! names its entity, which the host then wakes.

@@ -1,10 +1,10 @@
-//! List of the queues that have jobs, by which a deletion finds those that the record of its entity does not name.
+//! List of the [keepers](crate::system_kind) that have items, by which a deletion finds those that the record of its entity does not name.
 //!
-//! A job can outlast the record of its entity, but that record names the queue for ten minutes after the job was sent. An older
-//! job is a message to its queue, or the state of the queue names the kind of its entity. So the record and a recent list
-//! together name all queues of an entity, also after a restore, and whichever host has dropped the record.
+//! An item can outlast the record of its entity, but that record names the keeper for ten minutes after the item was sent. An older
+//! item is a message to its keeper, or the state of the keeper names the kind of its entity. So the record and a recent list
+//! together name all keepers of an entity, also after a restore, and whichever host has dropped the record.
 //!
-//! A node without the right to all queues has no list, and relies on [the notes of the kind](crate::placement::keeper_notes).
+//! A node without the right to all keepers has no list, and relies on [the notes of the kind](crate::placement::keeper_notes).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,14 +25,14 @@ use crate::rows;
 use crate::rows::record::EntityRecord;
 use crate::store::selection::EntityStores;
 use crate::store::{EntityStore, for_each_row};
+use crate::system_kind::{KeeperContent, KeeperText, SenderKinds, SystemKind};
 use crate::wire::StoreMarker;
-use crate::wire::erasure::{QueueContent, QueueSenders, has_job, is_foreign};
 
 /// Time for which a list serves further deletions. Records expire by the wall clock, so that clock measures this time too.
 const AGE_MAX: Duration = Duration::from_secs(30);
 
-/// Maximum number of the queues of other tenants that a deletion asks because of the list.
-const FOREIGN_QUEUES_MAX: usize = 256;
+/// Maximum number of the keepers of other tenants that a deletion asks because of the list.
+const FOREIGN_KEEPERS_MAX: usize = 256;
 
 /// Latest list of a node.
 #[derive(Debug, Default)]
@@ -49,14 +49,15 @@ struct KeeperList {
     read_at: Duration,
     /// Revision at which the store was chosen.
     store: Revision,
-    /// Senders of each queue that has jobs; `None` if they are unknown.
-    queues: BTreeMap<EntityAddress, Option<QueueSenders>>,
+    /// Senders of each keeper that has items; `None` if they are unknown.
+    keepers: BTreeMap<EntityAddress, Option<SenderKinds>>,
 }
 
 impl KeeperListCache {
     /// Reads the list, unless a recent one is there.
     pub(super) async fn refresh(
         &self,
+        system: &dyn SystemKind,
         stores: &EntityStores,
         marker: &StoreMarker,
         chosen: Revision,
@@ -72,12 +73,12 @@ impl KeeperListCache {
 
         let store = stores.open_marked(marker).await?;
         let read_at = TokioClock.since_epoch();
-        let mut list = KeeperList { read_at, store: chosen, queues: BTreeMap::new() };
-        // A message may become a job meanwhile, so the messages are read first.
-        let messages = read_messages(&*store).await?;
-        list.read_states(&*store).await?;
-        for (queue, senders) in messages {
-            list.add_messages(queue, senders);
+        let mut list = KeeperList { read_at, store: chosen, keepers: BTreeMap::new() };
+        // A message may become an item meanwhile, so the messages are read first.
+        let messages = read_messages(system, &*store).await?;
+        list.read_states(system, &*store).await?;
+        for (keeper, senders) in messages {
+            list.add_messages(keeper, senders);
         }
 
         *self.latest.lock() = Some(Arc::new(list));
@@ -85,88 +86,88 @@ impl KeeperListCache {
     }
 
     /// Drops the list of a node that may not read it, and warns once.
-    pub(super) fn abandon(&self) {
+    pub(super) fn abandon(&self, system: &dyn SystemKind) {
         *self.latest.lock() = None;
         if !self.has_warned.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
-                "this node may not use all queues, so its final deletions can miss jobs in the denied ones, and jobs from before a \
-                 restore or an upgrade: to remove those too, delete the id as a prefix on a node with all rights"
-            );
+            tracing::warn!("{}", system.describe(KeeperText::DeniedList));
         }
     }
 
-    /// Returns the queues that may have jobs of an entity, by the latest list and the notes of its kind.
+    /// Returns the keepers that may have items of an entity, by the latest list and the notes of its kind.
     pub(super) fn keepers_of(
         &self,
+        system: &dyn SystemKind,
         entity: &EntityAddress,
         notes: &KeeperNotes,
     ) -> BTreeSet<EntityAddress> {
         let noted = notes.of_entity(entity);
         let Some(list) = self.latest.lock().clone() else { return noted.collect() };
 
-        let mut queues = BTreeSet::new();
+        let mut keepers = BTreeSet::new();
         let mut foreign = Vec::new();
-        for (queue, senders) in &list.queues {
-            if senders.as_ref().is_some_and(|it| !it.may_contain(queue.id(), entity)) {
+        for (keeper, senders) in &list.keepers {
+            if senders.as_ref().is_some_and(|it| !it.may_contain(keeper.id(), entity)) {
                 continue;
             }
-            if is_foreign(queue.id(), entity) {
-                foreign.push(queue);
+            if SenderKinds::is_foreign(keeper.id(), entity) {
+                foreign.push(keeper);
             } else {
-                queues.insert(queue.clone());
+                keepers.insert(keeper.clone());
             }
         }
 
-        if foreign.len() <= FOREIGN_QUEUES_MAX {
-            queues.extend(foreign.into_iter().cloned());
+        if foreign.len() <= FOREIGN_KEEPERS_MAX {
+            keepers.extend(foreign.into_iter().cloned());
         } else {
-            tracing::warn!(
-                %entity,
-                queues = foreign.len(),
-                "a deletion skips queues of other tenants that neither its record nor a note names: \
-                 if the entity has used those, also delete its id as a prefix"
-            );
-            queues.extend(noted.filter(|queue| list.queues.contains_key(queue)));
+            let text = system.describe(KeeperText::SkippedKeepers);
+            tracing::warn!(%entity, count = foreign.len(), "{text}");
+            keepers.extend(noted.filter(|keeper| list.keepers.contains_key(keeper)));
         }
-        queues
+        keepers
     }
 }
 
 impl KeeperList {
-    async fn read_states(&mut self, store: &dyn EntityStore) -> Result<(), Error> {
+    async fn read_states(
+        &mut self,
+        system: &dyn SystemKind,
+        store: &dyn EntityStore,
+    ) -> Result<(), Error> {
         let states = rows::states(SYSTEM_KIND);
         let visit = |key: &str, row: &Bytes| {
             let name = key.strip_prefix(&states).unwrap_or(key);
-            let Ok(queue) = EntityAddress::new(SYSTEM_KIND, name) else { return };
-            let content = EntityRecord::from_row(row)
-                .map_or(QueueContent::Unknown, |record| QueueContent::of(record.state.as_deref()));
+            let Ok(keeper) = EntityAddress::new(SYSTEM_KIND, name) else { return };
+            let content = EntityRecord::from_row(row).map_or(KeeperContent::Unknown, |record| {
+                KeeperContent::of(system, record.state.as_deref())
+            });
 
             let senders = match content {
-                QueueContent::Empty => return,
-                QueueContent::Of(senders) => Some(senders),
-                QueueContent::Unknown => None,
+                KeeperContent::Empty => return,
+                KeeperContent::Of(senders) => Some(senders),
+                KeeperContent::Unknown => None,
             };
-            self.queues.insert(queue, senders);
+            self.keepers.insert(keeper, senders);
         };
         Ok(for_each_row(store, states.clone(), visit).await?)
     }
 
-    fn add_messages(&mut self, queue: EntityAddress, senders: Option<Vec<EntityAddress>>) {
+    fn add_messages(&mut self, keeper: EntityAddress, senders: Option<Vec<EntityAddress>>) {
         let Some(senders) = senders else {
-            self.queues.insert(queue, None);
+            self.keepers.insert(keeper, None);
             return;
         };
 
         let listed =
-            self.queues.entry(queue.clone()).or_insert_with(|| Some(QueueSenders::default()));
+            self.keepers.entry(keeper.clone()).or_insert_with(|| Some(SenderKinds::default()));
         if let Some(known) = listed {
-            senders.iter().for_each(|sender| known.insert(queue.id(), sender));
+            senders.iter().for_each(|sender| known.insert(keeper.id(), sender));
         }
     }
 }
 
-/// Returns the senders of the jobs that are on their way to each queue; `None` for a queue with a page of messages or more.
+/// Returns the senders of the items that are on their way to each keeper; `None` for a keeper with a page of messages or more.
 async fn read_messages(
+    system: &dyn SystemKind,
     store: &dyn EntityStore,
 ) -> Result<BTreeMap<EntityAddress, Option<Vec<EntityAddress>>>, Error> {
     let inboxes = rows::kind_inboxes(SYSTEM_KIND);
@@ -178,21 +179,21 @@ async fn read_messages(
         let page = store.range(from, end.clone(), PAGE_ROWS).await?;
         next = page.next_key();
 
-        // A full queue can have any number of messages, and a deletion must not wait for a read of them all.
+        // A full keeper can have any number of messages, and a deletion must not wait for a read of them all.
         let receiver = |(key, _): &(String, Bytes)| rows::parse_message(key);
         if page.has_more
-            && let Some(queue) = page.rows.first().and_then(receiver)
-            && page.rows.last().and_then(receiver).as_ref() == Some(&queue)
+            && let Some(keeper) = page.rows.first().and_then(receiver)
+            && page.rows.last().and_then(receiver).as_ref() == Some(&keeper)
         {
-            next = Some(rows::end_of(&rows::inbox(&queue)));
-            found.insert(queue, None);
+            next = Some(rows::end_of(&rows::inbox(&keeper)));
+            found.insert(keeper, None);
             continue;
         }
 
         for (key, row) in &page.rows {
-            if let Some((queue, sender)) = rows::parse_message(key).zip(rows::parse_sender(key))
-                && wire::decode(row).is_ok_and(|message| has_job(&queue, &message))
-                && let Some(senders) = found.entry(queue).or_insert_with(|| Some(Vec::new()))
+            if let Some((keeper, sender)) = rows::parse_message(key).zip(rows::parse_sender(key))
+                && wire::decode(row).is_ok_and(|message| system.is_item(&message))
+                && let Some(senders) = found.entry(keeper).or_insert_with(|| Some(Vec::new()))
             {
                 senders.push(sender);
             }

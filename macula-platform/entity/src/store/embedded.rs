@@ -160,7 +160,7 @@ impl EntityStore for EmbeddedStore {
             if matches!(held, Err(kv::Error::Refused(KvRejection::TooMany { .. }))) {
                 *self.narrow_until.lock() = Some(TokioClock.now() + NARROW_PAUSE);
                 return Err(EntityStoreError::Failed(format!(
-                    "it cannot divide a wide commit, so queues repeat their requests, and make narrow commits for {NARROW_PAUSE:?}"
+                    "it cannot divide a wide commit, so the requests in it are repeated, and commits are narrow for {NARROW_PAUSE:?}"
                 )));
             }
             if held? { Ok(()) } else { Err(EntityStoreError::Fenced) }

@@ -6,59 +6,17 @@ use macula_core::settings::secs;
 use macula_core::wire;
 use macula_platform_raft::harness::until;
 use macula_platform_storage::harness::node;
-use macula_platform_store::kv::command::LeaseId;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::time::sleep;
 
 use super::account::{AccountOp, KIND, address, call};
 use super::cluster::{AccountCluster, CALLER};
 use super::shelf::{ShelfOp, run_ops};
-use crate::harness::SimulatedCluster;
+use crate::harness::outdated::{OFFER_OF_0_2, OFFER_OF_0_3, OUTDATED};
 use crate::placement::table::{VersionStart, host_key, shard_key};
 use crate::{
-    EntityRepair, EntityRuntimeInternals as _, Error, HostObstacle, SYSTEM_KIND, WorkerHold,
+    EntityRepair, EntityRuntimeInternals as _, Error, HostObstacle, SYSTEM_KIND, SystemAccess,
 };
-
-/// Number of the node whose keys stand for an outdated host.
-const OUTDATED: u8 = 99;
-
-/// Offer as release 0.3.0 writes it. That of release 0.2.0 ends after `is_leaving`.
-#[derive(Serialize)]
-struct OutdatedOffer {
-    version: &'static str,
-    is_leaving: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    start: Option<VersionStart>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    takes_batches: Option<bool>,
-}
-
-const OFFER_OF_0_2: OutdatedOffer =
-    OutdatedOffer { version: "old", is_leaving: false, start: None, takes_batches: None };
-
-const OFFER_OF_0_3: OutdatedOffer = OutdatedOffer {
-    start: Some(VersionStart { revision: 1 << 40, hosts: 1, peak: (1, 1 << 40) }),
-    takes_batches: Some(true),
-    ..OFFER_OF_0_2
-};
-
-impl<P> SimulatedCluster<P> {
-    /// Writes the offer of an outdated host, and returns its lease. That lasts for a minute.
-    async fn add_offer(&self, kind: &str, offer: &OutdatedOffer) -> LeaseId {
-        let kv = &self.caller.0.parts.kv;
-        let lease = kv.grant(secs(60)).await.unwrap().lease;
-        let key = host_key(kind, node(OUTDATED));
-        kv.put(key, wire::encode(offer).unwrap()).lease(lease).await.unwrap();
-        lease
-    }
-
-    /// As [`add_offer`](Self::add_offer), and waits until all hosts know the offer.
-    pub(super) async fn add_outdated_host(&self, kind: &str) -> LeaseId {
-        let lease = self.add_offer(kind, &OFFER_OF_0_3).await;
-        until(|| self.hosts.values().all(|host| host.runtime.outdated_host().is_some())).await;
-        lease
-    }
-}
 
 #[track_caller]
 fn assert_names_host(text: &impl ToString) {
@@ -131,7 +89,7 @@ async fn working_hosts_leave_no_shard_to_an_outdated_host_that_joins_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deletions_copies_and_holds_are_refused_beside_an_outdated_host() {
+async fn deletions_copies_and_system_leases_are_refused_beside_an_outdated_host() {
     let mut cluster = AccountCluster::of(1).await;
     call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
     cluster.add_outdated_host(SYSTEM_KIND).await;
@@ -142,7 +100,7 @@ async fn deletions_copies_and_holds_are_refused_beside_an_outdated_host() {
         run_ops(&caller, address("shelf"), 0, &[ShelfOp::Delete]).await.unwrap_err(),
         caller.copy_to("kv", true).await.unwrap_err(),
         erase().await,
-        WorkerHold::take(&caller, 1).await.unwrap().renew(&caller).await.unwrap_err(),
+        SystemAccess(&caller).check_hosts("a lease").unwrap_err(),
     ];
     cluster.stop(11).await;
     errors.push(erase().await);

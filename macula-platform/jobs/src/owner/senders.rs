@@ -3,12 +3,10 @@
 //! Each write of a row notes the senders of its jobs. After an owner that has not done so, a pass reads all rows. That pass
 //! misses no job, because a job that moves behind the cursor is written. The kinds are forgotten when the queue is empty.
 
-use macula_platform_entity::QueueSenders;
-
 use super::indexing;
 use super::txn::QueueTxn;
 use super::view::MissingRows;
-use crate::record::QueueRecord;
+use crate::record::{QueueRecord, QueueSenders};
 use crate::rows::{self, RESULT, decode_jobs};
 
 /// Begins the pass if the senders describe other rows than the queue has.

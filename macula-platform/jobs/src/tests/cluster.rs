@@ -9,7 +9,6 @@ use macula_core::stopping::DrainSignal;
 use macula_core::supervision::{
     Backoff, RunningTree, Supervisor, SupervisorInternals as _, TreeOptions,
 };
-use macula_platform_entity::QUEUE_KIND;
 use macula_platform_entity::harness::{ClusterSetup, SimulatedCluster};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -17,6 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::audit::Snapshot;
 use super::program::{ORDER, Probe, Run, Task, wall_ms};
 use crate::client::address;
+use crate::queue_kind::QUEUE_KIND;
 use crate::{
     Enqueue, Job, JobState, Jobs, JobsInternals as _, Queue, QueueRef, QueueSpec, QueueStatus,
     StoredJob, queue_worker,

@@ -7,7 +7,7 @@ use macula_core::random::SeededRng;
 use macula_platform_entity::harness::{millis, pick};
 use macula_platform_entity::{
     CallOrigin, EntityAddress, EntityClient, EntityMessage, EntityRepair, EntityRequest, Error,
-    QueueSenders, SessionCall,
+    SessionCall,
 };
 use tokio::time::sleep;
 
@@ -16,6 +16,7 @@ use super::cluster::{HOUR, JobCluster, MS, SECOND, queue, setup};
 use super::defects::QueueDefect;
 use super::program::{ORDER, Step, Submission, Task, peak, slow, task};
 use crate::JobsInternals as _;
+use crate::record::QueueSenders;
 use crate::rows::{self, decode, encode};
 use crate::wire::Request;
 

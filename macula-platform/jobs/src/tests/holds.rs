@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_platform_entity::WorkerHold;
 use macula_platform_entity::harness::host_faults::ALL_OPERATIONS;
 use tokio::time::{sleep, timeout};
 
@@ -17,6 +16,7 @@ use crate::owner::QueueOwner;
 use crate::record::{QueueRecord, WorkerEntry};
 use crate::rows::encode;
 use crate::wire::{JobPull, Request};
+use crate::worker_lease::WorkerLease;
 
 #[tokio::test(start_paused = true)]
 async fn owner_reads_only_the_holds_of_overdue_workers_that_do_not_pull() {
@@ -32,11 +32,11 @@ async fn owner_reads_only_the_holds_of_overdue_workers_that_do_not_pull() {
 
     let cluster = JobCluster::start(setup()).await;
     let runtime = &cluster.nodes.caller;
-    WorkerHold::take(runtime, 12).await.unwrap();
-    assert_eq!(WorkerHold::missing(runtime, overdue).await, BTreeSet::from([1]));
+    WorkerLease::take(runtime, 12).await.unwrap();
+    assert_eq!(WorkerLease::missing(runtime, overdue).await, BTreeSet::from([1]));
 
     cluster.nodes.world.cut(1);
-    let read = WorkerHold::missing(runtime, (0..100).collect());
+    let read = WorkerLease::missing(runtime, (0..100).collect());
     assert!(timeout(3 * SECOND, read).await.unwrap().is_empty());
 }
 
@@ -51,4 +51,16 @@ async fn outage_without_a_hold_cancels_the_attempt_and_logs_the_cause() {
     cluster.nodes.world.cut(1);
     sleep(5 * SECOND).await;
     assert_logged(&["cancelled an attempt of a job", job.as_str(), "attempt=1", "nor the voters"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_is_not_renewed_beside_an_outdated_host() {
+    let cluster = start().await;
+    let runtime = &cluster.nodes.hosts.values().next().unwrap().runtime;
+    let lease = WorkerLease::take(runtime, 1).await.unwrap();
+    assert_eq!(lease.renew(runtime).await, Ok(lease));
+
+    cluster.nodes.add_outdated_host(crate::QUEUE_KIND).await;
+    let error = lease.renew(runtime).await.unwrap_err();
+    assert!(error.to_string().contains("0.4.0"), "{error}");
 }

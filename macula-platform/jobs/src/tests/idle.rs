@@ -1,10 +1,11 @@
 //! Workers of queues without jobs.
 
-use macula_platform_entity::{EntityRuntime, Error, QUEUE_KIND};
+use macula_platform_entity::{EntityRuntime, Error};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{JobCluster, SECOND, queue, setup};
 use super::program::{ORDER, slow, task};
+use crate::queue_kind::QUEUE_KIND;
 use crate::rows::ENTITY_NUMBERS;
 use crate::{Cron, JobsInternals as _};
 

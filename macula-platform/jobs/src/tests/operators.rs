@@ -189,7 +189,7 @@ async fn deletion_of_a_prefix_clears_a_queue_only_on_purpose() {
     assert_eq!(deletion().await, Ok(0));
     assert_eq!(cluster.queue.status().await.unwrap().dead, 7);
 
-    assert_eq!(deletion().kind(macula_platform_entity::QUEUE_KIND).await, Ok(0));
+    assert_eq!(deletion().kind(crate::QUEUE_KIND).await, Ok(0));
     let left = cluster.queue.status().await.unwrap();
     assert_eq!([left.ready, left.running, left.delayed, left.blocked, left.dead], [0; 5]);
 }

@@ -1,7 +1,7 @@
 //! Outages and slow nodes, in which no process of a worker ends.
 
 use macula_core::random::SeededRng;
-use macula_platform_entity::QUEUE_KIND;
+use macula_platform_entity::SystemAccess;
 use macula_platform_entity::harness::host_faults::ALL_OPERATIONS;
 use macula_platform_entity::harness::{millis, pick};
 use tokio::time::sleep;
@@ -12,6 +12,7 @@ use super::defects::QueueDefect;
 use super::program::{Step, peak, slow, task};
 use crate::client::address;
 use crate::limits::SUSPECT_LOSSES;
+use crate::queue_kind::QUEUE_KIND;
 use crate::wire::{AttemptEnd, JobPull, PullReply, Request, TIMEOUT};
 use crate::{JobsInternals as _, rows};
 
@@ -54,7 +55,8 @@ async fn jobs_outlast_an_outage_of_the_store() {
 
     cluster.ends_with(2, 0).await;
     assert_eq!(cluster.runs(|run| run.attempt), [1, 1]);
-    assert!(!cluster.nodes.has_holds().await);
+    let mut leases = SystemAccess(&cluster.nodes.caller).kv().prefix(SystemAccess::key_prefix());
+    assert!(leases.next().await.unwrap().is_none_or(|page| page.items.is_empty()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,13 +10,14 @@ use macula_core::network::BoxedFuture;
 use macula_platform_entity::harness::HostProgram;
 use macula_platform_entity::{
     EntityAddress, EntityBehavior, EntityClient, EntityInstance, EntityMessage, EntityRequest,
-    EntityRuntime, EntityTurn, Error, QUEUE_KIND, TurnActions, TurnOutcome,
+    EntityRuntime, EntityTurn, Error, SystemKind, TurnActions, TurnOutcome,
 };
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::defects::{QueueDefect, WatchedQueue};
+use crate::queue_kind::{QUEUE_KIND, QueueKind};
 use crate::rows::{decode, encode};
 use crate::{
     Enqueue, Finished, Job, JobContext, JobError, JobReport, Jobs, JobsInternals as _, Priority,
@@ -180,6 +181,10 @@ impl HostProgram for Probe {
         ];
         kinds.retain(|(kind, _)| self.lock().kinds.contains(kind));
         kinds
+    }
+
+    fn system_kind(seed: u64) -> Arc<dyn SystemKind> {
+        Arc::new(QueueKind::new(seed))
     }
 }
 

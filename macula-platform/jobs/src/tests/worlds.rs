@@ -10,7 +10,7 @@ use macula_core::random::SeededRng;
 use macula_core::stopping::DrainSignalInternals as _;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::harness::{CALLER, ClusterSetup, millis, pick};
-use macula_platform_entity::{Error, HOST_ID, QUEUE_KIND};
+use macula_platform_entity::{Error, HOST_ID};
 use parking_lot::Mutex;
 use test_needs::needs;
 use tokio::task::JoinSet;
@@ -22,6 +22,7 @@ use super::defects::QueueDefect;
 use super::ends::AwaitedEnds;
 use super::history::{ATTEMPTS_MAX, History, Offer, RATE_PERIOD, TICK, WorldLimits};
 use super::program::{ORDER, Order, Probe, Step, Submission, Task, task, wall_ms};
+use crate::queue_kind::QUEUE_KIND;
 use crate::rows::{self, decode};
 use crate::{Cron, Job as _, JobState, Jobs, Priority, Queue, QueueRef};
 

@@ -100,7 +100,7 @@ pub(super) fn slow_procedure(node: NodeId) -> String {
 }
 
 async fn count_commits(node: Node, (): ()) -> Result<u64> {
-    Ok(node.entities().queue_writes())
+    Ok(node.entities().keeper_writes())
 }
 
 async fn slow_down(node: Node, time_min_ms: u64) -> Result<()> {

@@ -1,7 +1,7 @@
-//! Answers to a deletion for queues that have neither jobs nor a host, as after a program has dropped its queues.
+//! Answers to a deletion for keepers that have neither items nor a host, as after a program has stopped using them.
 //!
-//! Records and notes still name such a queue, so deletions ask it. The host of the deleted entity answers in its place, and so
-//! do the node that waits for a deletion and the node that removes the queue.
+//! Records and notes still name such a keeper, so deletions ask it. The host of the deleted entity answers in its place, and so
+//! do the node that waits for a deletion and the node that removes the keeper.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,24 +24,25 @@ use crate::rows;
 use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::{EntityStore, for_each_row};
+use crate::system_kind::KeeperContent;
 use crate::wire::EntityMessage;
-use crate::wire::erasure::{ERASE_ITEMS_REQUEST, ERASURE_RECEIPT, ErasureReceipt, QueueContent};
+use crate::wire::erasure::{ERASE_ITEMS_REQUEST, ERASURE_RECEIPT, ErasureReceipt};
 
-/// Time for which a host collects the requests to a queue, so that they share an epoch and a commit.
+/// Time for which a host collects the requests to a keeper, so that they share an epoch and a commit.
 const ANSWER_DELAY: Duration = Duration::from_secs(1);
 
-/// Queues without a host for which this host will answer soon.
+/// Keepers without a host for which this host will answer soon.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PlannedAnswers(Arc<Mutex<BTreeSet<EntityAddress>>>);
 
 impl PlannedAnswers {
-    /// Returns the task that answers for a queue which has got a message; `None` if such a task already waits.
+    /// Returns the task that answers for a keeper which has got a message; `None` if such a task already waits.
     pub(crate) fn plan(
         &self,
         runtime: &EntityRuntime,
-        queue: EntityAddress,
+        keeper: EntityAddress,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        if !self.0.lock().insert(queue.clone()) {
+        if !self.0.lock().insert(keeper.clone()) {
             return None;
         }
 
@@ -49,48 +50,40 @@ impl PlannedAnswers {
         let runtime = runtime.clone();
         Some(async move {
             sleep(ANSWER_DELAY).await;
-            planned.0.lock().remove(&queue);
+            planned.0.lock().remove(&keeper);
             if let Ok(table) = runtime.0.directory.view() {
                 // After a failure, the answer to the next deletion takes these requests too.
-                drop(Box::pin(answer_all(&runtime, &table, &queue)).await);
+                drop(Box::pin(answer_all(&runtime, &table, &keeper)).await);
             }
         })
     }
 }
 
-/// Answers the deletions that wait for a queue, if that has neither jobs nor a host.
-///
-/// # Errors
-///
-/// [`Error`] if the voters or the store do not respond.
-pub async fn answer_for_queue(runtime: &EntityRuntime, queue: &EntityAddress) -> Result<(), Error> {
-    answer_all(runtime, &runtime.read_table().await?, queue).await
-}
-
-async fn answer_all(
+/// Answers the deletions that wait for a keeper, if that has neither items nor a host.
+pub(crate) async fn answer_all(
     runtime: &EntityRuntime,
     table: &PlacementTable,
-    queue: &EntityAddress,
+    keeper: &EntityAddress,
 ) -> Result<(), Error> {
     let Some((marker, _)) = &table.marker else { return Ok(()) };
-    if !is_unhosted(table, queue) || runtime.check_kind_access(SYSTEM_KIND).is_err() {
+    if !is_unhosted(table, keeper) || runtime.check_kind_access(SYSTEM_KIND).is_err() {
         return Ok(());
     }
     let store = runtime.0.parts.stores.open_marked(marker).await?;
 
     // If a round leaves the same requests, a host or another node has taken over.
     let mut earlier = Vec::new();
-    while let Some((_, requests)) = read_requests(runtime, &*store, queue).await?
+    while let Some((_, requests)) = read_requests(runtime, &*store, keeper).await?
         && !requests.is_empty()
         && requests != earlier
     {
-        Box::pin(send_receipts(runtime, table, &*store, queue)).await?;
+        Box::pin(send_receipts(runtime, table, &*store, keeper)).await?;
         earlier = requests;
     }
     Ok(())
 }
 
-/// Answers for the absent queues that a deleted entity awaits, or for one queue. Returns a queue that needs a host.
+/// Answers for the absent keepers that a deleted entity awaits, or for one keeper. Returns a keeper that needs a host.
 pub(super) async fn answer(
     runtime: &EntityRuntime,
     table: &PlacementTable,
@@ -102,7 +95,7 @@ pub(super) async fn answer(
     }
     let store = runtime.0.parts.stores.open_marked(marker).await?;
 
-    let queues: Vec<_> = if address.is_keeper() {
+    let keepers: Vec<_> = if address.is_keeper() {
         vec![address.clone()]
     } else {
         let record = read_record(&*store, address).await?;
@@ -110,18 +103,18 @@ pub(super) async fn answer(
         names.filter_map(|name| EntityAddress::new(SYSTEM_KIND, name).ok()).collect()
     };
     if runtime.check_kind_access(SYSTEM_KIND).is_err() {
-        return Ok(queues.into_iter().next());
+        return Ok(keepers.into_iter().next());
     }
 
     let mut needs_host = None;
     let mut has_answered = false;
-    for queue in queues {
+    for keeper in keepers {
         // This read takes no epoch, so that a wait fails no change of an operator.
-        match read_requests(runtime, &*store, &queue).await? {
-            None => needs_host = Some(queue),
+        match read_requests(runtime, &*store, &keeper).await? {
+            None => needs_host = Some(keeper),
             Some((_, requests)) if requests.is_empty() => {}
             Some(_) => {
-                Box::pin(send_receipts(runtime, table, &*store, &queue)).await?;
+                Box::pin(send_receipts(runtime, table, &*store, &keeper)).await?;
                 has_answered = true;
             }
         }
@@ -133,17 +126,17 @@ pub(super) async fn answer(
     Ok(needs_host)
 }
 
-/// Returns the record of a queue without jobs, and the keys of the first requests of deletions. `None` if only a host can go on.
+/// Returns the record of a keeper without items, and the keys of the first requests of deletions. `None` if only a host can go on.
 async fn read_requests(
     runtime: &EntityRuntime,
     store: &dyn EntityStore,
-    queue: &EntityAddress,
+    keeper: &EntityAddress,
 ) -> Result<Option<(EntityRecord, Vec<String>)>, Error> {
-    let inbox = rows::inbox(queue);
+    let inbox = rows::inbox(keeper);
     let page = store.range(inbox.clone(), rows::end_of(&inbox), STEP_ROWS).await?;
-    let record = read_record(store, queue).await?;
+    let record = read_record(store, keeper).await?;
 
-    // A request behind another message may be meant for the job in that message.
+    // A request behind another message may be meant for the item in that message.
     let leading = page.rows.iter().take_while(|(_, row)| is_erasure(row));
     let may_answer = |key: &String| {
         rows::parse_sender(key).is_some_and(|sender| runtime.check_access(&sender).is_ok())
@@ -151,7 +144,8 @@ async fn read_requests(
     let requests: Vec<_> = leading.map(|(key, _)| key.clone()).filter(may_answer).collect();
 
     let is_stuck = requests.is_empty() && !page.rows.is_empty();
-    let is_empty = matches!(QueueContent::of(record.state.as_deref()), QueueContent::Empty);
+    let content = KeeperContent::of(runtime.system(), record.state.as_deref());
+    let is_empty = matches!(content, KeeperContent::Empty);
     Ok((is_empty && !is_stuck).then_some((record, requests)))
 }
 
@@ -160,24 +154,24 @@ async fn send_receipts(
     runtime: &EntityRuntime,
     table: &PlacementTable,
     store: &dyn EntityStore,
-    queue: &EntityAddress,
+    keeper: &EntityAddress,
 ) -> Result<(), Error> {
-    if !is_unhosted(table, queue) {
+    if !is_unhosted(table, keeper) {
         return Ok(());
     }
     let _lock = runtime.0.unhosted_changes.lock().await;
-    let epoch = store.acquire(vec![rows::fence(queue.shard())]).await?;
+    let epoch = store.acquire(vec![rows::fence(keeper.shard())]).await?;
     // A host that comes after this check takes a later epoch.
     let later = runtime.read_table().await?;
-    if later.marker != table.marker || !is_unhosted(&later, queue) {
+    if later.marker != table.marker || !is_unhosted(&later, keeper) {
         return Ok(());
     }
-    let Some((mut record, requests)) = read_requests(runtime, store, queue).await? else {
+    let Some((mut record, requests)) = read_requests(runtime, store, keeper).await? else {
         return Ok(());
     };
 
     let now_ms = millis(TokioClock.since_epoch());
-    let mut writes = record.without_due_rows(queue);
+    let mut writes = record.without_due_rows(keeper);
     for key in requests {
         let Some((sender, stamp)) = rows::parse_sender(&key).zip(rows::parse_stamp(&key)) else {
             continue;
@@ -185,24 +179,24 @@ async fn send_receipts(
         let body = encode(&ErasureReceipt { stamp, is_complete: true });
         let receipt = EntityMessage { name: ERASURE_RECEIPT.to_owned(), body };
         let (own_stamp, row) = record.next_message(receipt, now_ms);
-        writes.insert(rows::message(&sender, own_stamp, queue), Some(row));
+        writes.insert(rows::message(&sender, own_stamp, keeper), Some(row));
         writes.insert(key, None);
     }
 
-    // The record keeps its stamp, so that later reports of a queue with that name are behind these receipts.
+    // The record keeps its stamp, so that later reports of a keeper with that name are behind these receipts.
     record.plan_cleanup(now_ms);
-    writes.extend(record.due_rows(queue));
-    writes.insert(rows::state(queue), record.to_row(queue));
-    match store.commit(commit_of(epoch, queue, Vec::from_iter(writes))).await {
+    writes.extend(record.due_rows(keeper));
+    writes.insert(rows::state(keeper), record.to_row(keeper));
+    match store.commit(commit_of(epoch, keeper, Vec::from_iter(writes))).await {
         // A host or another deletion has come, and answers.
         Ok(()) | Err(EntityStoreError::Fenced) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Removes the notes of a kind that stand for no queue and no job on its way, so that further deletions ask nothing.
+/// Removes the notes of a kind that stand for no keeper and no item on its way, so that further deletions ask nothing.
 ///
-/// The record of its entity names the queue of a later job for ten minutes, and then has the note written again.
+/// The record of its entity names the keeper of a later item for ten minutes, and then has the note written again.
 async fn remove_notes(
     runtime: &EntityRuntime,
     table: &PlacementTable,
@@ -214,12 +208,12 @@ async fn remove_notes(
         return Ok(());
     }
 
-    // A message may become a job meanwhile, so the messages are read first.
+    // A message may become an item meanwhile, so the messages are read first.
     let visit_message = |key: &str, row: &Bytes| {
-        if let Some(queue) = rows::parse_message(key)
+        if let Some(keeper) = rows::parse_message(key)
             && !is_erasure(row)
         {
-            unused.retain(|note| !note.matches(queue.id()));
+            unused.retain(|note| !note.matches(keeper.id()));
         }
     };
     for_each_row(store, rows::kind_inboxes(SYSTEM_KIND), visit_message).await?;

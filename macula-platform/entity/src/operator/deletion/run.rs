@@ -9,10 +9,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::wire;
 use macula_platform_store::kv::command::Revision;
-use serde::Serialize;
 use tokio::time::{sleep, timeout_at};
 
-use super::search::{EntitySelection, PrefixSearch, QueueSearch, is_unfinished};
+use super::search::{KeeperSearch, PrefixSearch, is_unfinished};
 use super::{absent_keepers, earlier_copy, unhosted};
 use crate::address::EntityAddress;
 use crate::client::{EntityClient, EntityRequest};
@@ -22,6 +21,7 @@ use crate::placement::table::PlacementTable;
 use crate::rows;
 use crate::rows::record::encode;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
+use crate::system_kind::{EntitySelection, KeeperRequest, KeeperText};
 use crate::wire::EntityMessage;
 use crate::wire::repair::EntityRepair;
 
@@ -41,8 +41,8 @@ const DELAY_MAX: Duration = Duration::from_secs(1);
 /// Last part of the time limit, in which no entity is begun. So the replies for the others arrive, and are counted.
 const MARGIN_MAX: Duration = Duration::from_secs(1);
 
-/// Time limit of a request to a queue: enough for a takeover after a crash.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit of a request to a keeper: enough for a takeover after a crash.
+const KEEPER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Progress of an [`EntityDeletion`](crate::EntityDeletion).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -78,21 +78,6 @@ pub(super) enum DeletionTarget {
     /// Entity whose deletion an earlier run has stored.
     Accepted(EntityAddress),
     Prefix(EntitySelection),
-}
-
-/// Requests of the crate of jobs that a deletion sends.
-#[derive(Serialize)]
-#[serde(rename_all = "snake_case")]
-enum QueueDeletionRequest<'a> {
-    Clear,
-    ErasePrefix(&'a EntitySelection),
-    IsErased(&'a EntitySelection),
-}
-
-impl QueueDeletionRequest<'_> {
-    fn message(&self) -> EntityMessage {
-        EntityMessage { name: "macula.queue".to_owned(), body: encode(self) }
-    }
 }
 
 /// Findings of one pass.
@@ -184,7 +169,7 @@ impl DeletionRun {
         self.await_one(address).await
     }
 
-    /// Waits until the rows and jobs of a deleted entity are gone.
+    /// Waits until the rows and items of a deleted entity are gone.
     async fn await_one(&mut self, address: &EntityAddress) -> Result<(), Error> {
         self.runtime.check_kind_access(address.kind())?;
         self.progress.is_accepted = true;
@@ -204,7 +189,7 @@ impl DeletionRun {
         selection.check(&self.runtime).await?;
 
         Box::pin(self.delete_entities(selection)).await?;
-        if Box::pin(self.erase_jobs(selection)).await? {
+        if Box::pin(self.erase_items(selection)).await? {
             // Reports may have created entities meanwhile.
             Box::pin(self.delete_entities(selection)).await?;
         }
@@ -217,56 +202,58 @@ impl DeletionRun {
         Ok(())
     }
 
-    /// Has the queues remove the jobs of the entities, because no record may name the queue. Returns false if none was asked.
-    async fn erase_jobs(&mut self, selection: &EntitySelection) -> Result<bool, Error> {
-        let queues = loop {
+    /// Has the keepers remove the items of the entities, because no record may name the keeper. Returns false if none was asked.
+    async fn erase_items(&mut self, selection: &EntitySelection) -> Result<bool, Error> {
+        let keepers = loop {
             let Some(search) = PrefixSearch::begin(&self.runtime, selection).await? else {
                 return Ok(false);
             };
-            // A queue erases only the jobs that it has, so those on their way have to arrive first.
-            match Box::pin(search.into_queues(selection)).await? {
-                QueueSearch::Found(queues) => break queues,
-                QueueSearch::JobOnItsWay(queue) => self.pause(Some(describe_wait(&queue))).await,
+            // A keeper erases only the items that it has, so those on their way have to arrive first.
+            match Box::pin(search.into_keepers(selection)).await? {
+                KeeperSearch::Found(keepers) => break keepers,
+                KeeperSearch::ItemOnItsWay(keeper) => {
+                    self.pause(Some(describe_wait(&self.runtime, &keeper))).await;
+                }
             }
         };
 
-        // The queues work at the same time, and one that fails does not stop the others.
-        let mut result = Ok(!queues.is_empty());
-        let erase = QueueDeletionRequest::ErasePrefix(selection).message();
-        for queue in &queues {
-            if let Err(error) = self.ask_until_true(queue, &erase).await {
+        // The keepers work at the same time, and one that fails does not stop the others.
+        let mut result = Ok(!keepers.is_empty());
+        let erase = self.runtime.system().encode(KeeperRequest::Erase(selection));
+        for keeper in &keepers {
+            if let Err(error) = self.ask_until_true(keeper, &erase).await {
                 result = Err(error);
             }
         }
         let has_asked = result?;
 
-        let is_erased = QueueDeletionRequest::IsErased(selection).message();
-        for queue in &queues {
-            self.ask_until_true(queue, &is_erased).await?;
+        let is_erased = self.runtime.system().encode(KeeperRequest::IsErased(selection));
+        for keeper in &keepers {
+            self.ask_until_true(keeper, &is_erased).await?;
         }
         Ok(has_asked)
     }
 
     async fn ask_until_true(
         &mut self,
-        queue: &EntityAddress,
+        keeper: &EntityAddress,
         message: &EntityMessage,
     ) -> Result<(), Error> {
         self.has_effect = true;
-        self.progress.waiting_for = Some(describe_wait(queue));
+        self.progress.waiting_for = Some(describe_wait(&self.runtime, keeper));
         loop {
             let request = EntityRequest {
-                to: queue.clone(),
+                to: keeper.clone(),
                 message: message.clone(),
                 once: None,
-                timeout: QUEUE_TIMEOUT,
+                timeout: KEEPER_TIMEOUT,
             };
             let reply =
                 Box::pin(EntityClient::new(&self.runtime).call_with_retries(None, request)).await?;
             if reply == encode(&true) {
                 return Ok(());
             }
-            self.pause(Some(describe_wait(queue))).await;
+            self.pause(Some(describe_wait(&self.runtime, keeper))).await;
         }
     }
 
@@ -303,10 +290,12 @@ impl DeletionRun {
                 pass.waiting_for = Some(format!("a response of the host {}", host.short()));
             }
             for address in &page.unfinished {
-                pass.waiting_for = Some(describe_wait(address));
+                pass.waiting_for = Some(describe_wait(&self.runtime, address));
                 match Box::pin(absent_keepers::answer(&self.runtime, &search.table, address)).await
                 {
-                    Ok(Some(queue)) => pass.waiting_for = Some(describe_unhosted(&queue)),
+                    Ok(Some(keeper)) => {
+                        pass.waiting_for = Some(describe_unhosted(&self.runtime, &keeper));
+                    }
                     Ok(None) => {}
                     Err(error) => pass.failures.push(error),
                 }
@@ -317,11 +306,11 @@ impl DeletionRun {
                 }
             }
 
-            let (queues, mut entities): (Vec<_>, Vec<_>) =
+            let (keepers, mut entities): (Vec<_>, Vec<_>) =
                 page.live.into_iter().partition(EntityAddress::is_keeper);
-            for queue in queues {
-                match self.clear_queue(&queue).await {
-                    Ok(true) => pass.waiting_for = Some(describe_wait(&queue)),
+            for keeper in keepers {
+                match self.clear_keeper(&keeper).await {
+                    Ok(true) => pass.waiting_for = Some(describe_wait(&self.runtime, &keeper)),
                     Ok(false) => {}
                     Err(error) => pass.failures.push(error),
                 }
@@ -360,24 +349,24 @@ impl DeletionRun {
         self.report();
     }
 
-    /// Deletes the jobs of a queue that do not run. Returns true if the queue had any job.
-    async fn clear_queue(&mut self, queue: &EntityAddress) -> Result<bool, Error> {
-        // The reply is the number of jobs before the request.
-        let message = QueueDeletionRequest::Clear.message();
+    /// Deletes the items of a keeper, as far as that keeper can remove them now. Returns true if the keeper had any item.
+    async fn clear_keeper(&mut self, keeper: &EntityAddress) -> Result<bool, Error> {
+        // The reply is the number of items before the request.
+        let message = self.runtime.system().encode(KeeperRequest::Clear);
         self.has_effect = true;
 
         let mut earlier = None;
         loop {
             let client = EntityClient::new(&self.runtime);
-            let call = client.call_idempotent(queue.clone(), message.clone(), QUEUE_TIMEOUT);
+            let call = client.call_idempotent(keeper.clone(), message.clone(), KEEPER_TIMEOUT);
             let reply = Box::pin(call).await?;
-            let jobs: u64 =
+            let items: u64 =
                 wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string()))?;
-            if jobs == 0 || earlier.is_some_and(|earlier: u64| earlier <= jobs) {
+            if items == 0 || earlier.is_some_and(|earlier: u64| earlier <= items) {
                 return Ok(earlier.is_some());
             }
-            earlier = Some(jobs);
-            self.progress.queues.insert(queue.id().to_owned());
+            earlier = Some(items);
+            self.progress.queues.insert(keeper.id().to_owned());
         }
     }
 
@@ -427,9 +416,12 @@ async fn check_one(
     let store = runtime.0.parts.stores.open_marked(marker).await?;
 
     if is_unfinished(&read_record(&*store, address).await?) {
-        let queue = Box::pin(absent_keepers::answer(runtime, &table, address)).await?;
+        let keeper = Box::pin(absent_keepers::answer(runtime, &table, address)).await?;
         Box::pin(unhosted::complete(runtime, address)).await?;
-        return Ok(Some(queue.as_ref().map_or_else(|| describe_wait(address), describe_unhosted)));
+        return Ok(Some(match keeper {
+            Some(keeper) => describe_unhosted(runtime, &keeper),
+            None => describe_wait(runtime, address),
+        }));
     }
 
     if let Some(unused) = earlier_copy::unused_store(runtime).await? {
@@ -466,17 +458,15 @@ fn describe_failure(error: Error) -> String {
     format!("the end of a failure: {}", reason_of(error))
 }
 
-fn describe_unhosted(queue: &EntityAddress) -> String {
-    format!(
-        "a host of the queue {}: start one, or delete the queue's jobs and use `macula job remove`",
-        queue.id()
-    )
+fn describe_unhosted(runtime: &EntityRuntime, keeper: &EntityAddress) -> String {
+    runtime.system().describe(KeeperText::AwaitedHost(keeper))
 }
 
-fn describe_wait(address: &EntityAddress) -> String {
-    if address.is_keeper() {
-        format!("the jobs of the queue {}", address.id())
+fn describe_wait(runtime: &EntityRuntime, address: &EntityAddress) -> String {
+    let text = if address.is_keeper() {
+        KeeperText::AwaitedKeeper(address)
     } else {
-        format!("the rows and jobs of {address}")
-    }
+        KeeperText::AwaitedEntity(address)
+    };
+    runtime.system().describe(text)
 }

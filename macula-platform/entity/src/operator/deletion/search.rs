@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::wire;
-use serde::Serialize;
 
 use crate::address::{EntityAddress, SYSTEM_KIND, check_kind, check_name};
 use crate::error::Error;
@@ -22,25 +21,18 @@ use crate::placement::table::PlacementTable;
 use crate::rows::record::EntityRecord;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::{EntityStore, for_each_row};
-use crate::wire::erasure::{ErasureReceipt, has_job};
+use crate::system_kind::EntitySelection;
+use crate::wire::erasure::ErasureReceipt;
 use crate::wire::{EntityMessage, Request, Response, VolatileQuery};
 use crate::{rows, service};
 
 /// Time for which a search waits for a page of the volatile entities of a host.
 const HOST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Entities whose ids have a prefix. Queues decode this as `ErasedEntities`.
-#[derive(Debug, Serialize)]
-pub(super) struct EntitySelection {
-    pub(super) prefix: String,
-    /// Empty for all kinds.
-    pub(super) kinds: BTreeSet<String>,
-}
-
 /// Entities that one read has found.
 #[derive(Debug, Default)]
 pub(super) struct TracePage {
-    /// Entities with content, and queues with rows.
+    /// Entities with content, and keepers with rows.
     pub(super) live: Vec<EntityAddress>,
     /// Entities whose hosts still have work to do for the deletion.
     pub(super) unfinished: Vec<EntityAddress>,
@@ -50,11 +42,11 @@ pub(super) struct TracePage {
     pub(super) is_intact: bool,
 }
 
-/// Result of the search for the queues that a deletion has to ask.
-pub(super) enum QueueSearch {
+/// Result of the search for the keepers that a deletion has to ask.
+pub(super) enum KeeperSearch {
     Found(Vec<EntityAddress>),
-    /// A job of a selected entity is still a message to this queue.
-    JobOnItsWay(EntityAddress),
+    /// An item of a selected entity is still a message to this keeper.
+    ItemOnItsWay(EntityAddress),
 }
 
 /// Place that a search has yet to read.
@@ -116,7 +108,7 @@ impl EntitySelection {
         kinds.append(&mut kinds_in(store, "state/").await?);
         kinds.extend(table.hosted_kinds().map(str::to_owned));
 
-        // The prefix `acme/ma` of a user must not match `acme/mail`, a queue of the whole tenant.
+        // The prefix `acme/ma` of a user must not match `acme/mail`, a keeper of the whole tenant.
         let is_tenant = self.prefix.split_once('/').is_some_and(|(_, rest)| rest.is_empty());
         if !is_tenant {
             kinds.remove(SYSTEM_KIND);
@@ -165,25 +157,25 @@ impl PrefixSearch {
         page.map(Some)
     }
 
-    /// Looks for the queues that may have jobs of the selected entities.
-    pub(super) async fn into_queues(
+    /// Looks for the keepers that may have items of the selected entities.
+    pub(super) async fn into_keepers(
         mut self,
         selection: &EntitySelection,
-    ) -> Result<QueueSearch, Error> {
+    ) -> Result<KeeperSearch, Error> {
         let reads_all = self.runtime.check_kind_access(SYSTEM_KIND).is_ok();
-        let noted = if reads_all { BTreeSet::new() } else { self.noted_queues(selection)? };
+        let noted = if reads_all { BTreeSet::new() } else { self.noted_keepers(selection)? };
 
         let all_inboxes = reads_all.then(|| rows::kind_inboxes(SYSTEM_KIND));
         for inbox in noted.iter().map(rows::inbox).chain(all_inboxes) {
-            if let Some(queue) = self.find_job_on_its_way(inbox, selection).await? {
-                return Ok(QueueSearch::JobOnItsWay(queue));
+            if let Some(keeper) = self.find_item_on_its_way(inbox, selection).await? {
+                return Ok(KeeperSearch::ItemOnItsWay(keeper));
             }
         }
 
-        let mut queues = Vec::new();
-        for queue in noted {
-            if read_record(&*self.store, &queue).await?.state.is_some() {
-                queues.push(queue);
+        let mut keepers = Vec::new();
+        for keeper in noted {
+            if read_record(&*self.store, &keeper).await?.state.is_some() {
+                keepers.push(keeper);
             }
         }
         if reads_all {
@@ -191,34 +183,34 @@ impl PrefixSearch {
             let from = rows::states(SYSTEM_KIND);
             self.sources = [TraceSource::Records { kind: SYSTEM_KIND.to_owned(), from }].into();
             while let Some(page) = self.next_page().await? {
-                queues.extend(page.live);
+                keepers.extend(page.live);
             }
         }
 
-        if !queues.is_empty() {
+        if !keepers.is_empty() {
             self.table.check_hosts("a final deletion")?;
         }
-        Ok(QueueSearch::Found(queues))
+        Ok(KeeperSearch::Found(keepers))
     }
 
-    /// Returns the queues with the jobs of entities whose records are gone, for a node that cannot list the queues.
-    fn noted_queues(&self, selection: &EntitySelection) -> Result<BTreeSet<EntityAddress>, Error> {
+    /// Returns the keepers with the items of entities whose records are gone, for a node that cannot list the keepers.
+    fn noted_keepers(&self, selection: &EntitySelection) -> Result<BTreeSet<EntityAddress>, Error> {
         let tenant = selection.prefix.split_once('/').map(|(tenant, _)| tenant);
-        let mut queues = BTreeSet::new();
+        let mut keepers = BTreeSet::new();
         for note in selection.kinds.iter().flat_map(|kind| self.table.keeper_notes.notes(kind)) {
             if tenant.is_none() && matches!(note, KeeperNote::OfTenant(_)) {
-                // The prefix matches several tenants, whose queues only a list shows.
+                // The prefix matches several tenants, whose keepers only a list shows.
                 self.runtime.check_kind_access(SYSTEM_KIND)?;
             }
-            queues.extend(note.address(tenant.unwrap_or_default()));
+            keepers.extend(note.address(tenant.unwrap_or_default()));
         }
 
-        queues.iter().try_for_each(|queue| self.runtime.check_access(queue))?;
-        Ok(queues)
+        keepers.iter().try_for_each(|keeper| self.runtime.check_access(keeper))?;
+        Ok(keepers)
     }
 
-    /// Returns a queue whose messages, below a prefix of keys, have a job of a selected entity.
-    async fn find_job_on_its_way(
+    /// Returns a keeper whose messages, below a prefix of keys, have an item of a selected entity.
+    async fn find_item_on_its_way(
         &self,
         inbox: String,
         selection: &EntitySelection,
@@ -226,10 +218,10 @@ impl PrefixSearch {
         let mut found = None;
         let visit = |key: &str, row: &Bytes| {
             if rows::parse_sender(key).is_some_and(|sender| selection.contains(&sender))
-                && let Some(queue) = rows::parse_message(key)
-                && wire::decode(row).is_ok_and(|message| has_job(&queue, &message))
+                && let Some(keeper) = rows::parse_message(key)
+                && wire::decode(row).is_ok_and(|message| self.runtime.system().is_item(&message))
             {
-                found = Some(queue);
+                found = Some(keeper);
             }
         };
         for_each_row(&*self.store, inbox, visit).await?;
@@ -279,7 +271,7 @@ impl PrefixSearch {
                 continue;
             }
 
-            // A receipt belongs to a deletion. A queue turns its messages into jobs, which a later search finds.
+            // A receipt belongs to a deletion. A keeper turns its messages into items, which a later search finds.
             let message = wire::decode::<EntityMessage>(row).ok();
             let is_receipt = message.as_ref().and_then(ErasureReceipt::in_message).is_some();
             if is_receipt || address.is_keeper() {
@@ -350,7 +342,7 @@ impl PrefixSearch {
     }
 }
 
-/// Returns true while a host still has to delete rows or jobs of an entity.
+/// Returns true while a host still has to delete rows or items of an entity.
 pub(super) fn is_unfinished(record: &EntityRecord) -> bool {
     record.is_being_deleted() || record.rows.has_work()
 }

@@ -11,7 +11,7 @@ use crate::operator::unhosted_erasure::continue_erasure;
 use crate::rows;
 use crate::runtime::EntityRuntime;
 
-/// Takes the receipts of queues for a deleted entity, and removes its rows. Does nothing if a host can do that.
+/// Takes the receipts of keepers for a deleted entity, and removes its rows. Does nothing if a host can do that.
 pub(super) async fn complete(
     runtime: &EntityRuntime,
     address: &EntityAddress,

@@ -236,6 +236,27 @@ mod tests {
     }
 
     #[test]
+    fn keepers_are_stored_under_their_released_names() {
+        #[derive(Deserialize)]
+        struct ReleasedRecord {
+            queues: Vec<String>,
+            deletion: ReleasedDeletion,
+        }
+        #[derive(Deserialize)]
+        struct ReleasedDeletion {
+            queues: BTreeMap<String, BTreeMap<String, u64>>,
+        }
+
+        let mut record = EntityRecord::default();
+        let stamp = delete(&mut record);
+        record.note_keeper("post");
+
+        let stored: ReleasedRecord = macula_core::wire::decode(&encode(&record)).unwrap();
+        assert_eq!(stored.queues, ["post"]);
+        assert_eq!(stored.deletion.queues["mail"]["sent"], stamp);
+    }
+
+    #[test]
     fn reports_are_stale_until_the_receipt_of_the_last_deletion() {
         let key = "inbox/chat/000/a\t01-macula-jobs/mail";
         let mut record = EntityRecord::default();

@@ -7,8 +7,9 @@ use macula_core::error_code::ErrorCode;
 use macula_core::wire;
 use macula_platform::entity::{
     CallOrigin, EntityAddress, EntityClient, EntityMessage, EntityRequest, EntityRuntime,
-    HostShards, KindShards, KindStatus, QUEUE_KIND, ShardMove, check_spelling, find_by_label,
+    HostShards, KindShards, KindStatus, ShardMove, check_spelling, find_by_label,
 };
+use macula_platform::jobs::QUEUE_KIND;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

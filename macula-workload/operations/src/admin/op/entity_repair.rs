@@ -2,7 +2,8 @@
 
 use macula_core::error_code::ErrorCode;
 use macula_core::wire;
-use macula_platform::entity::{EntityAddress, EntityRepair, QUEUE_KIND};
+use macula_platform::entity::{EntityAddress, EntityRepair};
+use macula_platform::jobs::QUEUE_KIND;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,8 +1,8 @@
 //! Operations on queues. Their responses have neither the content of a job nor an error that may quote it.
 
 use macula_core::error_code::ErrorCode;
-pub use macula_platform::entity::QUEUE_KIND;
 use macula_platform::entity::{EntityRuntimeInternals as _, Error, check_name};
+pub use macula_platform::jobs::QUEUE_KIND;
 use macula_platform::jobs::{QueueOptionStatus, QueueRef, QueueStatus, ScheduleStatus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

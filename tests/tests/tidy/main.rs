@@ -8,6 +8,7 @@ mod names;
 mod packaging;
 mod platforms;
 mod releases;
+mod system_kind;
 mod teaching;
 mod threats;
 

@@ -24,7 +24,7 @@
 //! | `projections` | tasks that give projections the changes of their kinds |
 //! | `system_access` | services of a node for the system kind |
 //! | `actor` | IO of a host, and the actors of its entities |
-//! | `compat` | names and texts of earlier releases |
+//! | `compat` | names of earlier releases |
 //!
 //! Begin with the invariants in `proto/host.rs`.
 

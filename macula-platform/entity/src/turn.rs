@@ -13,7 +13,6 @@ use macula_core::supervision::Backoff;
 use tokio::sync::oneshot;
 
 use crate::address::{EntityAddress, check_name};
-use crate::compat::texts::too_many_messages;
 use crate::error::Error;
 use crate::label_value::{EntityLabels, LabelValue, StateLabels};
 use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, WIDE_MESSAGES_MAX, millis};
@@ -345,7 +344,9 @@ impl TurnActions {
         let len = bodies.sum::<usize>() + message.body.len();
         let count_max = if self.is_wide { WIDE_MESSAGES_MAX } else { MESSAGES_MAX };
         if self.messages.len() == count_max || len > REQUEST_LEN_MAX {
-            return Err(too_many_messages(count_max));
+            return Err(Error::Invalid(format!(
+                "a request may send {count_max} messages and jobs with {REQUEST_LEN_MAX} bytes in total: send the rest from a reminder"
+            )));
         }
         self.messages.push((to, message));
         Ok(())

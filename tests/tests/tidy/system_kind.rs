@@ -4,8 +4,8 @@ use macula_tests::sources::{Source, none, sources};
 
 const CRATE: &str = "macula-platform/entity/src";
 
-/// Names that stored formats, the wire, and the public API have.
-const FIXED_NAMES: [&str; 9] = [
+/// Names that stored formats, the wire and the public API have, and a released text.
+const FIXED_NAMES: [&str; 10] = [
     "macula-jobs",
     "\"macula.erase-jobs\"",
     "rename = \"job_output\"",
@@ -15,6 +15,7 @@ const FIXED_NAMES: [&str; 9] = [
     "compat::{EntityJob, JobActions, JobOutcome}",
     "pub queues:",
     "progress.queues",
+    "{count_max} messages and jobs",
 ];
 
 /// Words for a first-in-first-out queue that each module may use.

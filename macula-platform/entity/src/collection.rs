@@ -4,14 +4,12 @@
 //! handler, the entries become rows, and the collection is encoded as a [reference](crate::rows::reference). From then on it holds
 //! only the changes of the running handler. A rollback needs no code: the next turn decodes the earlier reference.
 
-mod key;
 mod link;
 mod log;
 mod map;
 mod scope;
 mod stored_entries;
 
-pub use key::EntityMapKey;
 pub(crate) use link::WatchedLinks;
 pub use link::{decode_for_projection, with_references};
 pub use log::{EntityLog, EntityLogRange, locate_log};

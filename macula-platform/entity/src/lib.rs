@@ -7,7 +7,7 @@
 //!
 //! | part | subject |
 //! |---|---|
-//! | `limits`, `error`, `address`, `config`, `metrics`, `label_value`, `state_version`, `wire` | values that all parts share |
+//! | `limits`, `error`, `address`, `config`, `metrics`, `key`, `label_value`, `state_version`, `wire` | values that all parts share |
 //! | `system_kind` | the one interface to the kind that Macula itself implements |
 //! | `store` | ordered rows with fenced commits, and the choice of a store |
 //! | `rows` | keys and values that entities have there |
@@ -20,6 +20,7 @@
 //! | `service` | requests between nodes, and their admission |
 //! | `client` | callers: retries, batches, cycles and followers |
 //! | `operator` | views, repairs, deletions, and the move to another store |
+//! | `background_scan` | driver of the scans that follow each move of a shard |
 //! | `labels` | search by label, and the check of its rows |
 //! | `projections` | tasks that give projections the changes of their kinds |
 //! | `system_access` | services of a node for the system kind |
@@ -35,6 +36,7 @@ extern crate macula_platform_storage;
 
 mod actor;
 mod address;
+mod background_scan;
 #[cfg(test)]
 mod bug;
 mod client;
@@ -49,6 +51,7 @@ pub mod fuzz;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
 pub mod harness;
+mod key;
 mod kind;
 mod label_value;
 mod labels;
@@ -76,13 +79,14 @@ pub use actor::{HOST_ID, check_hostable, host_kind, host_worker};
 pub use address::{EntityAddress, EntityAddressInternals};
 pub use client::{CallOrigin, EntityClient, EntityRequest, SessionCall};
 pub use collection::{
-    EntityLog, EntityLogRange, EntityMap, EntityMapKey, EntityMapRange, store_collections,
+    EntityLog, EntityLogRange, EntityMap, EntityMapRange, store_collections,
 };
 #[doc(hidden)]
 pub use compat::{EntityJob, JobActions, JobOutcome};
 pub use config::{Config, KindOptions};
 pub use error::{EntityStoreError, Error};
-pub use label_value::{LabelValue, StateLabels};
+pub use key::{EntityKey, EntityMapKey, LabelValue};
+pub use label_value::StateLabels;
 pub use labels::query::{LabelPage, LabelQuery, LabelRow, find_by_label};
 pub use operator::adoption::{adopt_store, diagnose_store};
 pub use operator::copy::CopyReport;

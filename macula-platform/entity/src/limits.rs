@@ -31,6 +31,9 @@ pub const ENTRIES_LEN_MAX: usize = 16 << 20;
 /// Maximum length of the key of a map, in bytes. An integer has 17. A text has one more than itself, and spaces count twice.
 pub const MAP_KEY_LEN_MAX: usize = 1_024;
 
+/// Maximum length of the shape of a map's keys, in bytes. With it, the longest reference to a map has at most 255 bytes.
+pub(crate) const KEY_SHAPE_LEN_MAX: usize = 100;
+
 /// Maximum length of an exported state with the entries of its collections, in bytes.
 pub const EXPORT_LEN_MAX: usize = 8 << 20;
 

@@ -2,7 +2,7 @@
 //!
 //! A commit that changes a state also writes a *mark* for each projection. The task reads marks, gives the handler the current states
 //! of their entities, stores their *positions*, and deletes the marks. Hosts without the projection and repairs without a host write
-//! no marks. Each of them is followed by a claim to a shard, so after each claim a scan marks the states that differ from their positions.
+//! no marks. Each of them is followed by a move of a shard, so after each move a scan marks the states that differ from their positions.
 //! A position also has the version of the projection, so the same scan makes a *rebuild* for a higher version.
 //!
 //! A stored projection that the program does not run is a *predecessor*. It may be this one under an earlier name, with the same
@@ -12,7 +12,7 @@
 //!
 //! 1. **Nothing is lost.** A mark is deleted only by the commit of a later one, or after the handler has succeeded with a state
 //!    that was read after that mark.
-//!    A scan begins only after the batch that was read before its claims. So no position of an older state comes behind the scan.
+//!    A scan begins only after the batch that was read before its move. So no position of an older state comes behind the scan.
 //! 2. **Order.** The node has the first shard after it has read a batch. So all of its reads precede those of the next owner.
 //! 3. **Versions grow.** A version is used only after a commit has reserved it, and each commit names the epoch of the projection's
 //!    fence. After any failure of the store, the task takes a new epoch.
@@ -74,10 +74,10 @@ pub fn projection_workers(runtime: &EntityRuntime, kind: &str) -> Vec<ChildSpec>
     workers.collect()
 }
 
-/// Reason why this node runs the projection: the revisions of its claim to the first shard, and of the choice of the store.
+/// Reason why this node runs the projection: the revisions at which it got the first shard, and at which the store was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ProjectionTerm {
-    claim: Revision,
+    shard: Revision,
     store: Revision,
 }
 
@@ -97,10 +97,10 @@ impl ProjectionTask {
     }
 
     fn term_in(&self, table: &PlacementTable) -> Option<ProjectionTerm> {
-        let claim = table.kinds.get(&*self.kind)?.claims.get(&0)?;
+        let first = table.kinds.get(&*self.kind)?.claims.get(&0)?;
         let (_, store) = table.marker.as_ref().filter(|_| !table.is_copying)?;
-        let is_own = claim.node == self.runtime.0.parts.node;
-        is_own.then_some(ProjectionTerm { claim: claim.created, store: *store })
+        let is_own = first.node == self.runtime.0.parts.node;
+        is_own.then_some(ProjectionTerm { shard: first.created, store: *store })
     }
 
     /// Runs the projection, and begins again after each failure of the store. Never returns.
@@ -144,7 +144,7 @@ impl ProjectionTask {
         tokio::select! {
             biased;
             failure = Box::pin(delivery::run(&fenced, &progress, &*handler, pacer)) => failure,
-            failure = Box::pin(scan::run_after_claims(&fenced, &progress, cursor)) => failure,
+            failure = Box::pin(scan::run(&fenced, &progress, cursor)) => failure,
         }
     }
 

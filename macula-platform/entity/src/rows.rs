@@ -5,7 +5,7 @@
 //! | `state/KIND/ID` | the record of the entity |
 //! | `due/KIND/SHARD/TIME/ID` | the entity has work at that time. The value is empty, or the time at which a reminder was last set |
 //! | `inbox/KIND/SHARD/ID<tab>STAMP-SENDER` | a message to the entity |
-//! | `label/KIND/NAME/VALUE<tab>ID` | the entity has this [label](crate::label_value). The value is its summary, or empty |
+//! | `label/KIND/NAME/VALUE<tab>ID` | the entity has this [label](crate::key). The value is its summary, or empty |
 //! | `reply/KIND/ID<tab>ENTRY` | stored replies that do not fit into the record |
 //! | `due/KIND/rows/ID<tab>KEY` | a row of the entity's [own]. Earlier releases copy this table to another store, and read only the parts of shards |
 //! | `due/KIND/unprojected/…`, `projected/KIND/…` | rows of a [projection] |

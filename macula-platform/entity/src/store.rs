@@ -3,6 +3,7 @@
 pub(crate) mod embedded;
 pub(crate) mod keys;
 pub(crate) mod ownership;
+pub(crate) mod scan;
 pub(crate) mod selection;
 
 use std::collections::VecDeque;
@@ -173,22 +174,4 @@ pub(crate) async fn last_rows<S: EntityStore + ?Sized>(
         }
     }
     Ok(RowPage { rows: rows.into(), has_more })
-}
-
-/// Reads all rows with a prefix, one page at a time.
-pub(crate) async fn for_each_row(
-    store: &dyn EntityStore,
-    prefix: String,
-    mut visit: impl FnMut(&str, &Bytes),
-) -> Result<(), EntityStoreError> {
-    let end = keys::end_of(&prefix);
-    let mut next = Some(prefix);
-    while let Some(from) = next {
-        let page = store.range(from, end.clone(), PAGE_ROWS).await?;
-        for (key, value) in &page.rows {
-            visit(key, value);
-        }
-        next = page.next_key();
-    }
-    Ok(())
 }

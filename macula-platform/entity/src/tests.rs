@@ -24,6 +24,7 @@ mod projections;
 mod quotas;
 mod repairs;
 mod reverse_ranges;
+mod scans;
 mod shelf;
 mod slow_hosts;
 mod state_versions;

@@ -14,7 +14,8 @@ use tokio::sync::oneshot;
 
 use crate::address::{EntityAddress, check_name};
 use crate::error::Error;
-use crate::label_value::{EntityLabels, LabelValue, StateLabels};
+use crate::key::LabelValue;
+use crate::label_value::{EntityLabels, StateLabels};
 use crate::limits::{MESSAGES_MAX, REQUEST_LEN_MAX, RETRY_BACKOFF, WIDE_MESSAGES_MAX, millis};
 use crate::projection::Projection;
 use crate::rows::own::{OwnRows, RowActions};

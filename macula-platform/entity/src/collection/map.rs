@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 use serde::de::{self, DeserializeOwned, IgnoredAny, MapAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
 
-use super::key::{self, EntityMapKey, text_of};
 use super::link::RowLink;
 use super::scope::{self, CollectionChanges, check_entry, decode_entry, encode_entry};
 use super::stored_entries;
 use crate::error::Error;
+use crate::key::{self, EntityMapKey, text_of};
 use crate::rows;
 use crate::rows::own::RangeEnd;
 use crate::rows::reference::{

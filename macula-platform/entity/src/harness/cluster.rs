@@ -22,6 +22,7 @@ use super::faults::{FaultRates, FaultyPort, FaultyStore, MemoryStore, SharedRate
 use super::host_faults::{HostFaults, WithFaults};
 use super::system_kind::PlainSystemKind;
 use crate::rows::record::EntityRecord;
+use crate::store::scan::RowScan;
 use crate::{
     Config, EmbeddedStore, EntityAddress, EntityBehavior, EntityPublisher, EntityRuntime,
     EntityRuntimeInternals as _, EntityRuntimeParts, EntityService, EntityStore, EntityStores,
@@ -276,10 +277,9 @@ impl<P: HostProgram> SimulatedCluster<P> {
     pub async fn rows(&self) -> Option<BTreeMap<String, Bytes>> {
         let (marker, _) = self.caller.read_table().await.ok()?.marker?;
         let store = self.caller.0.parts.stores.open_marked(&marker).await.ok()?;
-        let (mut all, mut next) = (BTreeMap::new(), Some(String::new()));
-        while let Some(from) = next {
-            let page = store.range(from, "~".to_owned(), 1_000).await.ok()?;
-            next = page.next_key();
+        let mut all = BTreeMap::new();
+        let mut scan = RowScan::between(&*store, String::new(), "~".to_owned()).page_rows(1_000);
+        while let Some(page) = scan.next_page().await.ok()? {
             all.extend(page.rows.into_iter().filter_map(|(key, value)| {
                 let Some(address) = key.strip_prefix("state/") else { return Some((key, value)) };
                 let (kind, id) = address.split_once('/')?;

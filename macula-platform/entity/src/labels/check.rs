@@ -1,10 +1,8 @@
 //! Comparison of the labels of a kind with its states, which fills in new labels and removes wrong ones.
 //!
-//! A host without the labels leaves no trace of the states that it has changed, but it needs a claim to change any. So a check
-//! holds until the next claim to a shard of the kind, unless `deploys` carries it over. The owner of the first shard checks, and the
-//! owners of the entities write.
+//! The check is a [`BackgroundScan`]. Its result counts until the next move of a shard of the kind, unless `deploys` carries it
+//! over. The owner of the first shard checks, and the owners of the entities write.
 
-use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,41 +11,35 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use macula_core::backoff::exponential_delay;
-use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::identity::NodeId;
 use macula_core::supervision::background::endless;
 use macula_core::supervision::{ChildSpec, Shutdown, Worker};
-use macula_core::wire;
 use macula_platform_store::kv::command::Revision;
 use tokio::time::{sleep, timeout};
 
 use super::deploys::{LabelledRecord, warn_of_stale_version};
 use crate::address::EntityAddress;
+use crate::background_scan::{
+    AfterMove, BackgroundScan, DELAY_MIN, ShardOwners, owner_status, run_after_moves,
+};
 use crate::client::EntityClient;
 use crate::error::Error;
 use crate::kind::KindRuntime;
 use crate::label_value::{EntityLabels, name_of};
-use crate::limits::{PAGE_ROWS, SHARDS};
 use crate::placement::complete_labels;
 use crate::placement::directory::TableView;
-use crate::placement::table::{CompleteLabels, KindTable, PlacementTable};
+use crate::placement::table::{CompleteLabels, PlacementTable};
+use crate::rows;
 use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::EntityRuntime;
 use crate::store::EntityStore;
-use crate::wire::{EntityMessage, LabelStatus, RELABEL_REQUEST, Request, Response};
-use crate::{rows, service};
+use crate::store::scan::RowScan;
+use crate::wire::{EntityMessage, LabelStatus, RELABEL_REQUEST};
 
-/// Shortest time without a move before a check. Each failure doubles the time.
-const DELAY_MIN: Duration = Duration::from_millis(250);
-
-/// Longest such time.
+/// Longest time between two attempts of a check.
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Number of failures in a row that a deploy or a takeover explains.
 const QUIET_FAILURES_MAX: u32 = 4;
-
-/// Minimum time between two pages. A check also pauses for as long as the last page took.
-const PAGE_PAUSE: Duration = Duration::from_millis(10);
 
 /// Maximum number of rows that are being corrected.
 const CORRECTIONS_MAX: usize = 32;
@@ -55,7 +47,6 @@ const CORRECTIONS_MAX: usize = 32;
 /// Number of the checksums among which the keys of labels are divided.
 const CHECKSUMS: u64 = 1 << 18;
 
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 const RELABEL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -77,24 +68,18 @@ struct LabelPass<'a> {
     is_second: bool,
 }
 
-/// Returns the node that checks a kind and the revision of the last claim, if hosts of one version own all shards.
-fn settled(kind: &KindTable) -> Option<(NodeId, Revision)> {
-    let version = |node| kind.hosts.get(&node).map(|host| &host.offer.version);
-    let first = kind.claims.get(&0)?.node;
-    let equal = kind.claims.values().filter(|claim| version(claim.node) == version(first));
-    let last = kind.claims.values().map(|claim| claim.created).max()?;
-    (equal.count() == usize::from(SHARDS)).then_some((first, last))
-}
-
 /// Returns true if a label is known to be right for all entities. Fails for a label that the hosts do not have.
 pub(super) async fn is_label_checked(
     runtime: &EntityRuntime,
-    table: &PlacementTable,
+    table: &Arc<PlacementTable>,
     kind: &str,
     label: &str,
 ) -> Result<bool, Error> {
-    let Some((node, last)) = table.kinds.get(kind).and_then(settled) else { return Ok(false) };
-    let Some(status) = label_status(runtime, node, kind, Vec::new()).await else {
+    let Some(owners) = ShardOwners::of(table, kind) else { return Ok(false) };
+    if !owners.has_one_version {
+        return Ok(false);
+    }
+    let Some(status) = owner_status(runtime, owners.scanner, kind, Vec::new()).await else {
         return Ok(false);
     };
     let LabelStatus { names, mut versions, checked } = status;
@@ -105,31 +90,46 @@ pub(super) async fn is_label_checked(
     // A host that has just started owns no shard yet, but its program expects the rows of its own function.
     let hosted = runtime.0.kinds.read().get(kind).cloned();
     let own = hosted.and_then(|hosted| hosted.behavior.label_versions().remove(label));
-    let owners = versions.remove(label);
-    let is_other_function = own.zip(owners).is_some_and(|(own, owners)| own != owners);
-    Ok(checked == last && !is_other_function)
+    let stored = versions.remove(label);
+    let is_other_function = own.zip(stored).is_some_and(|(own, stored)| own != stored);
+    Ok(checked == owners.revision && !is_other_function)
 }
 
-/// Returns true if a node has these shards, and has fenced their earlier owners.
-pub(crate) async fn owns_shards(
-    runtime: &EntityRuntime,
-    node: NodeId,
-    kind: &str,
-    shards: Vec<u8>,
-) -> bool {
-    label_status(runtime, node, kind, shards).await.is_some()
-}
+impl BackgroundScan for &LabelChecker {
+    const AFTER_MOVE: AfterMove = AfterMove::Abandon;
+    const DELAY_MAX: Duration = DELAY_MAX;
 
-async fn label_status(
-    runtime: &EntityRuntime,
-    node: NodeId,
-    kind: &str,
-    shards: Vec<u8>,
-) -> Option<LabelStatus> {
-    let request = Request::Labels(kind.to_owned(), shards);
-    match service::request(runtime, node, request, STATUS_TIMEOUT).await {
-        Response::Done(Ok(status)) => wire::decode(&status).ok(),
-        _ => None,
+    fn scanned_revision(&self) -> Revision {
+        self.hosted.labels.lock().checked
+    }
+
+    fn accepts_owner(&self, status: &LabelStatus) -> bool {
+        status.versions == self.hosted.behavior.label_versions()
+    }
+
+    fn note_failure(&self, failures: u32, error: &Error) {
+        if failures <= QUIET_FAILURES_MAX {
+            return;
+        }
+        let problem = format!("lists of {:?} by label stay partial: {error}", self.kind);
+        if self.hosted.labels.lock().problem.replace(problem).is_none() {
+            tracing::warn!(kind = self.kind, %error, "lists by label stay partial");
+        }
+    }
+
+    fn note_waiting(&self) {
+        self.hosted.labels.lock().problem = None;
+    }
+
+    async fn scan(&mut self, owners: &ShardOwners) -> Result<(), Error> {
+        let mut failed_key = None;
+        for attempt in 1..=u32::MAX {
+            let Err(error) = self.check(&mut failed_key).await else { break };
+            self.note_failure(attempt, &error);
+            sleep(exponential_delay(2 * DELAY_MIN, DELAY_MAX, attempt)).await;
+        }
+        self.complete(owners).await;
+        Ok(())
     }
 }
 
@@ -144,10 +144,11 @@ impl LabelChecker {
     }
 
     async fn run(self) -> Result<(), Error> {
+        let mut scan = &self;
         tokio::select! {
             biased;
             () = Box::pin(self.withdraw_beside_outdated_host()) => Ok(()),
-            result = Box::pin(self.check_after_moves()) => result,
+            result = Box::pin(run_after_moves(&self.runtime, &self.kind, &mut scan)) => result,
         }
     }
 
@@ -180,7 +181,7 @@ impl LabelChecker {
         Box::pin(complete_labels::withdraw(&self.runtime.0.parts.kv, &self.kind, is_selected)).await
     }
 
-    /// Records that all labels were complete under the claims of a table.
+    /// Records that all labels were complete under the owners in a table.
     async fn record(&self, table: &PlacementTable) -> Result<(), Error> {
         let Self { runtime, kind, hosted } = self;
         let (Some(checked), Some((_, store))) = (table.kinds.get(&**kind), &table.marker) else {
@@ -201,14 +202,14 @@ impl LabelChecker {
         Ok(())
     }
 
-    /// Checks the kind up to the claim with the revision `last`, and records the result.
-    async fn complete(&self, table: &PlacementTable, last: Revision) {
-        self.repeat(table).await;
+    /// Records the result of a check that has succeeded.
+    async fn complete(&self, owners: &ShardOwners) {
+        let table = &*owners.table;
         self.hosted.labels.lock().problem = None;
 
         // The record comes first, so that a label that a search has found complete is also complete after a restart.
         let first = timeout(RECORD_TIMEOUT, self.record(table)).await;
-        self.hosted.labels.lock().checked = last;
+        self.hosted.labels.lock().checked = owners.revision;
         if matches!(first, Ok(Ok(()))) {
             return;
         }
@@ -220,65 +221,9 @@ impl LabelChecker {
         }
     }
 
-    async fn check_after_moves(&self) -> Result<(), Error> {
-        let mut view = self.runtime.0.directory.subscribe();
-        let progress = &self.hosted.labels;
-        // Gives the revision of the last claim, if this node is the one that checks.
-        let last_claim = |view: &TableView| {
-            let (node, last) = settled(view.as_ref().ok()?.kinds.get(&*self.kind)?)?;
-            (node == self.runtime.0.parts.node).then_some(last)
-        };
-        let due =
-            |view: &TableView| last_claim(view).filter(|last| *last != progress.lock().checked);
-        loop {
-            progress.lock().problem = None;
-            let table = view.wait_for(|view| due(view).is_some()).await.map(|view| view.clone());
-            let Ok(table) = table else { return Ok(()) };
-            let last = due(&table);
-            let table = table?;
-            tokio::select! {
-                biased;
-                _ = view.wait_for(|view| last_claim(view) != last) => {}
-                () = Box::pin(self.complete(&table, last.unwrap_or(0))) => {}
-            }
-        }
-    }
-
-    /// Repeats the check until it succeeds.
-    async fn repeat(&self, table: &PlacementTable) {
-        let mut failed_key = None;
-        for attempt in 1..=u32::MAX {
-            sleep(exponential_delay(DELAY_MIN, DELAY_MAX, attempt)).await;
-            let Err(error) = self.check(table, &mut failed_key).await else { return };
-            let problem = format!("lists of {:?} by label stay partial: {error}", self.kind);
-            if attempt > QUIET_FAILURES_MAX
-                && self.hosted.labels.lock().problem.replace(problem).is_none()
-            {
-                tracing::warn!(kind = self.kind, %error, "lists by label stay partial");
-            }
-        }
-    }
-
     /// Checks the kind. While the row that has failed the last check still fails, no other row is read.
-    async fn check(
-        &self,
-        table: &PlacementTable,
-        failed_key: &mut Option<String>,
-    ) -> Result<(), Error> {
-        let Self { runtime, kind, hosted } = self;
-
-        // An owner responds only once it has fenced the earlier ones. From then on, each commit has these labels.
-        let claims = table.kinds.get(&**kind).map(|kind| kind.claims.clone()).unwrap_or_default();
-        for node in claims.values().map(|claim| claim.node).collect::<BTreeSet<_>>() {
-            let shards =
-                claims.iter().filter(|(_, claim)| claim.node == node).map(|(number, _)| *number);
-            let status = label_status(runtime, node, kind, shards.collect()).await;
-            if status.is_none_or(|status| status.versions != hosted.behavior.label_versions()) {
-                let reason = format!("the host {} has other labels, or is not ready", node.short());
-                return Err(Error::Unavailable(reason));
-            }
-        }
-
+    async fn check(&self, failed_key: &mut Option<String>) -> Result<(), Error> {
+        let runtime = &self.runtime;
         let Some(store) = runtime.current_store().await? else { return Ok(()) };
         let single = LabelPass { checker: self, store, checksums: Vec::new(), is_second: true };
         if let Some(key) = failed_key
@@ -307,17 +252,13 @@ impl LabelPass<'_> {
     async fn round(&self) -> Result<Option<(String, Error)>, Error> {
         let mut failure = None;
         for prefix in [rows::states(&self.checker.kind), rows::labels(&self.checker.kind)] {
-            let mut next = Some(prefix.clone());
-            while let Some(from) = next {
-                let began = TokioClock.now();
-                let page = self.store.range(from, rows::end_of(&prefix), PAGE_ROWS).await?;
-                next = page.next_key();
+            let mut scan = RowScan::of_prefix(&*self.store, &prefix).paced();
+            while let Some(page) = scan.next_page().await? {
                 let checks = stream::iter(page.rows).map(|(key, row)| async move {
                     self.check_row(&key, &row).await.map_err(|error| (key, error))
                 });
                 let results: Vec<_> = checks.buffered(CORRECTIONS_MAX).collect().await;
                 failure = failure.or_else(|| results.into_iter().find_map(Result::err));
-                sleep(PAGE_PAUSE.max(TokioClock.now() - began)).await;
             }
         }
         Ok(failure)

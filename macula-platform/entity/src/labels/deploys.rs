@@ -2,9 +2,9 @@
 //!
 //! The placement names the [`CompleteLabels`] of a kind. These rules keep the key true:
 //!
-//! - A check records its labels only if all claims are still those with which it began.
-//! - Between its claim and its first commit, a host withdraws each label that its program has changed. The table that has the claim
-//!   also has each earlier record.
+//! - A check records its labels only if no shard has moved since it began.
+//! - After it has got a shard, and before its first commit, a host withdraws each label that its program has changed. The table that
+//!   names the new owner also has each earlier record.
 //! - An outdated host withdraws nothing. So the key does not count beside such a host, and the other hosts delete it.
 //! - A repair of a state without a host deletes the key, and the key does not count for another store.
 //!
@@ -20,13 +20,13 @@ use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
 use crate::kind::KindRuntime;
 use crate::label_value::{StateLabels, name_of};
-use crate::limits::PAGE_ROWS;
 use crate::placement::complete_labels::withdraw;
 use crate::placement::table::{CompleteLabels, PlacementTable};
 use crate::rows;
 use crate::rows::record::EntityRecord;
 use crate::runtime::EntityRuntime;
 use crate::store::EntityStore;
+use crate::store::scan::RowScan;
 use crate::turn::labels_of;
 
 /// Number of the entities with each label that join the sample, because few states may have that label.
@@ -176,7 +176,7 @@ async fn read_sample(
     }
 
     let states = rows::states(kind);
-    let mut page = store.range(states.clone(), rows::end_of(&states), PAGE_ROWS).await?;
+    let mut page = RowScan::of_prefix(store, &states).first_page().await?;
     if !page.has_more {
         return Ok(page.rows);
     }
@@ -184,7 +184,7 @@ async fn read_sample(
     for name in names {
         let prefix = format!("{}{name}/", rows::labels(kind));
         let labelled =
-            store.range(prefix.clone(), rows::end_of(&prefix), SAMPLED_PER_LABEL).await?;
+            RowScan::of_prefix(store, &prefix).page_rows(SAMPLED_PER_LABEL).first_page().await?;
         for (label, _) in labelled.rows {
             let Some((_, id)) = label.split_once('\t') else { continue };
             let key = format!("{states}{id}");

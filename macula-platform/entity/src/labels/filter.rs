@@ -6,7 +6,8 @@
 use std::ops::{Bound, Range};
 
 use crate::error::Error;
-use crate::label_value::{LabelValue, check_labels};
+use crate::key::LabelValue;
+use crate::label_value::check_labels;
 use crate::limits::LABEL_PARTS_MAX;
 use crate::rows;
 

@@ -1,6 +1,7 @@
 //! Lists of the entities with a label.
 
 use std::ops::{Range, RangeBounds};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -14,11 +15,12 @@ use super::deploys::is_label_unchanged;
 use super::filter::LabelFilter;
 use crate::address::{check_identifier, check_kind};
 use crate::error::Error;
-use crate::label_value::LabelValue;
+use crate::key::LabelValue;
 use crate::operator::inspect::EntityPage;
 use crate::operator::unknown_kinds::check_known;
 use crate::rows;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
+use crate::store::scan::{RowScan, ScanOrder};
 use crate::store::{EntityStore, RowPage};
 
 /// Encoding of `()` and `None`, which stands for a missing summary.
@@ -158,7 +160,7 @@ impl LabelQuery {
             check_identifier("the name of a label", label)?;
             runtime.check_kind_access(kind)?;
 
-            let table = runtime.read_table().await?;
+            let table = Arc::new(runtime.read_table().await?);
             if !table.kinds.contains_key(&**kind) {
                 check_known(runtime, kind).await?;
             }
@@ -176,7 +178,7 @@ impl LabelQuery {
             if found.rows.is_empty() && is_complete {
                 for integers in keys.skipped_integers {
                     let first = format!("{}{integers}", rows::labels(kind));
-                    if !store.range(first.clone(), rows::end_of(&first), 1).await?.rows.is_empty() {
+                    if RowScan::of_prefix(&*store, &first).has_rows().await? {
                         return Err(Error::Invalid(format!(
                             "the label {label:?} has only integers"
                         )));
@@ -202,16 +204,14 @@ impl LabelQuery {
                 Some(last) => start = start.max(rows::after(last)),
                 None => {}
             }
-            if start >= end {
-                continue;
-            }
 
-            let from = format!("{labels}{start}");
-            let to = format!("{labels}{end}");
+            let scan =
+                RowScan::between(store, format!("{labels}{start}"), format!("{labels}{end}"));
+            let scan = scan.page_rows(self.max);
             if self.is_reverse {
-                reads.insert(0, store.range_rev(from, to, self.max));
+                reads.insert(0, scan.order(ScanOrder::Descending).first_page());
             } else {
-                reads.push(store.range(from, to, self.max));
+                reads.push(scan.first_page());
             }
         }
 

@@ -7,9 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
-use futures_util::stream::{self, Stream};
 use macula_core::identity::NodeId;
 use macula_platform_store::kv::command::{Compare, LeaseId, Revision, Txn, TxnCondition, TxnOp};
 use macula_platform_store::kv::limits::ROW_STORE;
@@ -23,6 +21,7 @@ use crate::placement::directory;
 use crate::placement::table::{COPY_KEY, PlacementTable};
 use crate::runtime::EntityRuntime;
 use crate::store::ownership::{check_owner, check_unclaimed, claim};
+use crate::store::scan::RowScan;
 use crate::store::selection::put_marker;
 use crate::store::{EntityStore, StoreCommit};
 use crate::wire::{Request, Response, StoreMarker};
@@ -59,8 +58,6 @@ pub struct CopyReport {
     pub unchecked_hosts: Vec<NodeId>,
 }
 
-type Row = (String, Bytes);
-
 pub(crate) async fn copy(
     runtime: &EntityRuntime,
     to: &str,
@@ -84,11 +81,13 @@ pub(crate) async fn copy(
     }
     check_unclaimed(&*target).await?;
     check_owner(&*target, kv).await?;
-    let first = std::pin::pin!(pages(&*target)).try_next().await?;
-    if !is_forced && let Some((key, _)) = first.iter().flatten().next() {
-        return Err(Error::Conflict(format!(
-            "the store {to:?} has entities, such as {key:?}: force the copy (--force) to delete them"
-        )));
+    for scan in table_scans(&*target) {
+        let page = scan.page_rows(1).first_page().await?;
+        if !is_forced && let Some((key, _)) = page.rows.first() {
+            return Err(Error::Conflict(format!(
+                "the store {to:?} has entities, such as {key:?}: force the copy (--force) to delete them"
+            )));
+        }
     }
 
     let target = claim(target, kv).await?;
@@ -243,46 +242,36 @@ async fn replace_rows(
         })
     };
 
-    let mut old = std::pin::pin!(pages(target));
-    while let Some(page) = old.try_next().await? {
-        commit(page.into_iter().map(|(key, _)| (key, None)).collect()).await?;
+    for mut scan in table_scans(target) {
+        while let Some(page) = scan.next_page().await? {
+            commit(page.rows.into_iter().map(|(key, _)| (key, None)).collect()).await?;
+        }
     }
 
-    let mut new = std::pin::pin!(pages(source));
     let mut entities = 0;
     let mut messages = 0;
-    while let Some(page) = new.try_next().await? {
-        let mut writes = Vec::new();
-        let mut len = 0;
-        for (key, value) in page {
-            entities += u64::from(key.starts_with("state/"));
-            messages += u64::from(key.starts_with("inbox/"));
-            if len + key.len() + value.len() > COMMIT_LEN_MAX {
-                commit(std::mem::take(&mut writes)).await?;
-                len = 0;
+    for mut scan in table_scans(source) {
+        while let Some(page) = scan.next_page().await? {
+            let mut writes = Vec::new();
+            let mut len = 0;
+            for (key, value) in page.rows {
+                entities += u64::from(key.starts_with("state/"));
+                messages += u64::from(key.starts_with("inbox/"));
+                if len + key.len() + value.len() > COMMIT_LEN_MAX {
+                    commit(std::mem::take(&mut writes)).await?;
+                    len = 0;
+                }
+                len += key.len() + value.len();
+                writes.push((key, Some(value)));
             }
-            len += key.len() + value.len();
-            writes.push((key, Some(value)));
+            commit(writes).await?;
         }
-        commit(writes).await?;
     }
     Ok((entities, messages))
 }
 
-/// Returns all rows of a store, in pages that are not empty.
-fn pages(store: &dyn EntityStore) -> impl Stream<Item = Result<Vec<Row>, Error>> + Send {
-    let ranges: Vec<_> =
-        rows::TABLES.iter().map(|table| ((*table).to_owned(), rows::end_of(table))).collect();
-    stream::try_unfold(ranges, move |mut ranges| async move {
-        while let Some((from, to)) = ranges.pop() {
-            let page = store.range(from, to.clone(), COMMIT_ROWS_MAX).await?;
-            if let Some((last, _)) = page.rows.last() {
-                if page.has_more {
-                    ranges.push((rows::after(last), to));
-                }
-                return Ok(Some((page.rows, ranges)));
-            }
-        }
-        Ok(None)
-    })
+/// Returns a scan of each table of a store. The rows of a page fit into a commit, but their bytes may not.
+fn table_scans(store: &dyn EntityStore) -> Vec<RowScan<'_>> {
+    let scan = |table| RowScan::of_prefix(store, table).page_rows(COMMIT_ROWS_MAX);
+    rows::TABLES.into_iter().rev().map(scan).collect()
 }

@@ -13,7 +13,8 @@ use crate::placement::table::PlacementTable;
 use crate::rows;
 use crate::rows::record::EntityRecord;
 use crate::runtime::EntityRuntime;
-use crate::store::{EntityStore, StoreCommit, for_each_row};
+use crate::store::scan::RowScan;
+use crate::store::{EntityStore, StoreCommit};
 use crate::turn::labels_of;
 use crate::wire::repair::EntityRepair;
 
@@ -113,11 +114,13 @@ async fn damaged_keys(
                 keys.push(key.to_owned());
             }
         };
-        for_each_row(store, rows::replies(address), add_reply).await?;
+        RowScan::of_prefix(store, &rows::replies(address)).for_each(add_reply).await?;
     }
 
     if is_record_damaged {
-        for_each_row(store, rows::own_rows(address), |key, _| keys.push(key.to_owned())).await?;
+        RowScan::of_prefix(store, &rows::own_rows(address))
+            .for_each(|key, _| keys.push(key.to_owned()))
+            .await?;
     }
     if is_record_damaged && address.is_keeper() {
         keys.push(rows::state(address));

@@ -15,6 +15,7 @@ use crate::rows::record::EntityRecord;
 use crate::rows::reference::{self, CollectionRef, CollectionType, entry_key, index_key};
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::store::EntityStore;
+use crate::store::scan::RowScan;
 
 /// Number of reads of an entity that keeps changing.
 const ATTEMPTS_MAX: usize = 8;
@@ -101,9 +102,8 @@ impl StateExport<'_> {
         let header_len = usize::from(collection.of == CollectionType::Map);
 
         let mut count = 0;
-        let mut next = Some(keys.start);
-        while let Some(from) = next {
-            let page = self.store.range(from, keys.end.clone(), PAGE_MAX).await?;
+        let mut scan = RowScan::between(self.store, keys.start, keys.end).page_rows(PAGE_MAX);
+        while let Some(page) = scan.next_page().await? {
             for (_, row) in &page.rows {
                 to.extend_from_slice(row.get(header_len..).unwrap_or_default());
                 count += 1;
@@ -115,7 +115,6 @@ impl StateExport<'_> {
                     self.address
                 )));
             }
-            next = page.next_key();
         }
         Ok(count)
     }

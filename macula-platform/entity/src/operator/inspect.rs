@@ -16,6 +16,7 @@ use crate::limits::SHARDS;
 use crate::placement::table::{KindTable, PlacementTable, ShardMove};
 use crate::rows::record::EntityRecord;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
+use crate::store::scan::RowScan;
 use crate::wire::{Request, Response};
 use crate::{rows, service};
 
@@ -188,12 +189,11 @@ impl EntityRuntime {
         let Some(store) = self.current_store().await? else { return Ok(EntityPage::default()) };
 
         let states = rows::states(kind);
-        let first = format!("{states}{prefix}");
-        let from = after
-            .map(|id| rows::after(&format!("{states}{id}")))
-            .unwrap_or_default()
-            .max(first.clone());
-        let page = store.range(from, rows::end_of(&first), max.clamp(1, PAGE_MAX)).await?;
+        let mut scan = RowScan::of_prefix(&*store, &format!("{states}{prefix}"));
+        if let Some(id) = after {
+            scan = scan.after(&format!("{states}{id}"));
+        }
+        let page = scan.page_rows(max.clamp(1, PAGE_MAX)).first_page().await?;
         if page.rows.is_empty() {
             check_known(self, kind).await?;
         }
@@ -222,8 +222,10 @@ impl EntityRuntime {
         let mut busy = kinds_in(&*store, "inbox/").await?;
         for kind in kinds_in(&*store, "due/").await? {
             // The marks of projections come last. They are no work of an entity, and its deletion leaves them.
-            let page = store.range(rows::kind_dues(&kind), rows::kind_marks(&kind), 1).await?;
-            busy.extend(page.rows.first().map(|_| kind));
+            let work = RowScan::between(&*store, rows::kind_dues(&kind), rows::kind_marks(&kind));
+            if work.has_rows().await? {
+                busy.insert(kind);
+            }
         }
         let all = &kinds_in(&*store, "state/").await? | &busy;
 

@@ -10,13 +10,14 @@ use macula_platform_store::kv::limits::PAGE_MAX;
 use super::entries::StoredCollection;
 use crate::address::{EntityAddress, EntityAddressInternals as _};
 use crate::error::Error;
-use crate::limits::{PAGE_ROWS, millis};
+use crate::limits::millis;
 use crate::rows;
 use crate::rows::record::failures::{CRASHES_MAX, EntityWork, WorkFailure};
 use crate::rows::record::{EntityRecord, MessageRow};
 use crate::runtime::EntityRuntime;
 use crate::state_version::VersionedState;
 use crate::store::EntityStore;
+use crate::store::scan::RowScan;
 
 /// Maximum number of kinds that a search of the store returns.
 const KINDS_MAX: usize = 1_000;
@@ -124,8 +125,7 @@ impl StoredEntity {
         address: &EntityAddress,
     ) -> Result<Self, Error> {
         let record = read_record(store, address).await?;
-        let inbox = rows::inbox(address);
-        let messages = store.range(inbox.clone(), rows::end_of(&inbox), PAGE_ROWS).await?.rows;
+        let messages = RowScan::of_prefix(store, &rows::inbox(address)).first_page().await?.rows;
 
         let collections = StoredCollection::all_of(&record);
         let failure = |work| record.failures.get(&work).and_then(StoredFailure::new);
@@ -190,12 +190,9 @@ pub async fn read_states(
     let store = runtime.0.parts.stores.open_marked(marker).await?;
     let states = rows::states(kind);
 
-    let first = format!("{states}{prefix}");
-    let end = rows::end_of(&first);
-    let mut next = Some(first);
+    let mut scan = RowScan::of_prefix(&*store, &format!("{states}{prefix}")).page_rows(PAGE_MAX);
     let mut found = Vec::new();
-    while let Some(from) = next {
-        let page = store.range(from, end.clone(), PAGE_MAX).await?;
+    while let Some(page) = scan.next_page().await? {
         for (key, row) in &page.rows {
             let address = EntityAddress::new(kind, key.strip_prefix(&states).unwrap_or(key))?;
             let is_own = table
@@ -211,7 +208,6 @@ pub async fn read_states(
             };
             found.extend(state.map(|state| (address.id().to_owned(), state)));
         }
-        next = page.next_key();
     }
     Ok(found)
 }
@@ -222,13 +218,13 @@ pub(super) async fn kinds_in(
     table: &str,
 ) -> Result<BTreeSet<String>, Error> {
     let mut kinds = BTreeSet::new();
-    let mut from = table.to_owned();
+    let mut scan = RowScan::of_prefix(store, table).page_rows(1);
     for _ in 0..KINDS_MAX {
-        let page = store.range(from, rows::end_of(table), 1).await?;
+        let Some(page) = scan.next_page().await? else { break };
         let Some(kind) = page.rows.first().and_then(|(key, _)| key.split('/').nth(1)) else {
             break;
         };
-        from = rows::end_of(&format!("{table}{kind}/"));
+        scan.skip_prefix(&format!("{table}{kind}/"));
         kinds.insert(kind.to_owned());
     }
     Ok(kinds)
@@ -241,16 +237,16 @@ pub(super) async fn receivers(
     count: usize,
 ) -> Result<BTreeSet<EntityAddress>, Error> {
     let mut found = BTreeSet::new();
-    let end = rows::end_of(&rows::kind_inboxes(after.kind()));
-    loop {
-        let from = rows::end_of(&rows::inbox(found.last().unwrap_or(after)));
-        let before = found.len();
-        let page = store.range(from, end.clone(), PAGE_ROWS).await?;
+    let mut scan = RowScan::of_prefix(store, &rows::kind_inboxes(after.kind()));
+    scan.skip_prefix(&rows::inbox(after));
+    while let Some(page) = scan.next_page().await? {
         found.extend(page.rows.iter().filter_map(|(key, _)| rows::parse_message(key)));
-        if !page.has_more || found.len() >= count || found.len() == before {
-            return Ok(found);
+        if found.len() >= count {
+            break;
         }
+        scan.skip_prefix(&rows::inbox(found.last().unwrap_or(after)));
     }
+    Ok(found)
 }
 
 /// Returns the first `count` entities after one whose due time has passed.
@@ -260,27 +256,27 @@ pub(super) async fn overdue(
     count: usize,
 ) -> Result<BTreeSet<EntityAddress>, Error> {
     let mut found = BTreeSet::new();
-    let end = rows::kind_own_rows(after.kind());
-    let mut from = rows::dues(after.shard());
+    let mut scan =
+        RowScan::between(store, rows::dues(after.shard()), rows::kind_own_rows(after.kind()));
     let now_ms = millis(TokioClock.since_epoch());
-    loop {
-        let page = store.range(from, end.clone(), PAGE_ROWS).await?;
+    while let Some(page) = scan.next_page().await? {
         let dues: Vec<_> = page.rows.iter().filter_map(|(key, _)| rows::parse_due(key)).collect();
         let due = dues.iter().filter(|(address, due_ms)| *due_ms < now_ms && address > after);
         found.extend(due.map(|(address, _)| address.clone()));
         found = found.into_iter().take(count).collect();
 
-        // Within a shard, the rows are not in the order of their addresses.
-        let is_complete = |at: &EntityAddress| {
-            found.len() == count && found.last().is_none_or(|last| last.shard() < at.shard())
-        };
-        from = match dues.last().filter(|(last, _)| page.has_more && !is_complete(last)) {
-            Some((last, due_ms)) if *due_ms < now_ms => rows::after(&rows::due(last, *due_ms)),
+        // Within a shard, the rows are not in the order of their addresses. So only a later shard completes the result.
+        let Some((last_read, due_ms)) = dues.last() else { break };
+        let has_left_shard = found.last().is_none_or(|last| last.shard() < last_read.shard());
+        if found.len() == count && has_left_shard {
+            break;
+        }
+        if *due_ms >= now_ms {
             // The rest of this shard is not due yet.
-            Some((last, _)) => rows::end_of(&rows::dues(last.shard())),
-            None => return Ok(found),
-        };
+            scan.skip_prefix(&rows::dues(last_read.shard()));
+        }
     }
+    Ok(found)
 }
 
 /// Reads the record of an entity. An entity without a row has the empty record.

@@ -9,6 +9,7 @@ use crate::placement::directory::{self, TableView, no_host};
 use crate::placement::table::PlacementTable;
 use crate::rows;
 use crate::runtime::EntityRuntime;
+use crate::store::scan::RowScan;
 
 /// Time limit of the check of a spelling, after which the call goes on.
 const SPELLING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -54,8 +55,7 @@ async fn table_without(runtime: &EntityRuntime, kind: &str) -> Option<PlacementT
 
     let store = runtime.0.parts.stores.open_marked(&table.marker.as_ref()?.0).await.ok()?;
     for prefix in [rows::states(kind), rows::kind_inboxes(kind)] {
-        let page = store.range(prefix.clone(), rows::end_of(&prefix), 1).await.ok()?;
-        if !page.rows.is_empty() {
+        if RowScan::of_prefix(&*store, &prefix).has_rows().await.ok()? {
             return None;
         }
     }

@@ -19,12 +19,11 @@ use super::progress::{TrackedProgress, first_unused_version};
 use super::witness::{STAMP_INTERVAL, StampWitness};
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::limits::PAGE_ROWS;
 use crate::projection::{EncodedChange, ProjectionHandler};
-use crate::rows;
 use crate::rows::projection::reservation_in;
 use crate::rows::record::encode;
 use crate::store::RowPage;
+use crate::store::scan::RowScan;
 
 /// Shortest and longest time between two passes that have nothing to do.
 const IDLE_DELAY_MIN: Duration = Duration::from_millis(10);
@@ -99,12 +98,8 @@ impl ProjectionDelivery<'_> {
         self.has_advanced = false;
         self.is_partial = false;
 
-        let prefix = &self.fenced.keys.marks;
-        let mut next = Some(prefix.clone());
-        while let Some(from) = next {
-            let page = self.fenced.store.range(from, rows::end_of(prefix), PAGE_ROWS).await?;
-            next = page.next_key();
-
+        let mut scan = RowScan::of_prefix(&*self.fenced.store, &self.fenced.keys.marks);
+        while let Some(page) = scan.next_page().await? {
             let mut marked = self.entities_of(page);
             self.is_partial |= self.pacer.remove_waiting(TokioClock.now(), &mut marked);
             while !marked.is_empty() {

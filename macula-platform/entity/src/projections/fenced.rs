@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::status::ProjectionStatus;
 use super::task::ProjectionTask;
+use crate::background_scan::owner_status;
 use crate::error::{EntityStoreError, Error};
 use crate::kind::KindRuntime;
-use crate::labels::check::owns_shards;
 use crate::limits::COMMIT_ROWS_MAX;
 use crate::rows::own::RowWrite;
 use crate::rows::projection::ProjectionKeys;
@@ -50,8 +50,8 @@ impl FencedProjection<'_> {
     /// Checks that the host of this node has the first shard, and so a lease.
     pub(super) async fn confirm_ownership(&self) -> Result<(), Error> {
         let ProjectionTask { runtime, kind, .. } = self.task;
-        let is_owner = owns_shards(runtime, runtime.0.parts.node, kind, vec![0]).await;
-        if is_owner { Ok(()) } else { Err(not_owner()) }
+        let status = owner_status(runtime, runtime.0.parts.node, kind, vec![0]).await;
+        if status.is_some() { Ok(()) } else { Err(not_owner()) }
     }
 }
 

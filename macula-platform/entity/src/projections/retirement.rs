@@ -3,25 +3,41 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use macula_platform_store::kv::command::Revision;
 use tokio::time::sleep;
 
-use super::fenced::FencedProjection;
-use super::scan::next_claims;
+use super::fenced::{FencedProjection, not_owner};
 use super::witness::StampWitness;
+use crate::background_scan::{AfterMove, BackgroundScan, ShardOwners, run_after_moves};
 use crate::error::Error;
-use crate::limits::PAGE_ROWS;
-use crate::rows;
 use crate::rows::projection::{ProjectionKeys, ProjectionProgress, reservation_in};
 use crate::rows::record::encode;
+use crate::store::scan::RowScan;
 
 /// Time between two looks at a projection that has yet to catch up.
 const SUCCESSOR_DELAY: Duration = Duration::from_secs(1);
 
-/// Deletes the rows after each claim, because hosts of the version before write marks until they lose their claims.
+/// Deletes the rows after each move, because hosts of the version before write marks until they lose their shards.
 pub(super) async fn run(fenced: &FencedProjection<'_>) -> Result<Infallible, Error> {
-    let mut claimed = 0;
-    loop {
-        claimed = next_claims(fenced, claimed).await?;
+    let mut scan = RetirementScan { fenced, scanned: 0 };
+    run_after_moves(&fenced.task.runtime, &fenced.task.kind, &mut scan).await?;
+    Err(not_owner())
+}
+
+struct RetirementScan<'a> {
+    fenced: &'a FencedProjection<'a>,
+    scanned: Revision,
+}
+
+impl BackgroundScan for RetirementScan<'_> {
+    const AFTER_MOVE: AfterMove = AfterMove::Finish;
+
+    fn scanned_revision(&self) -> Revision {
+        self.scanned
+    }
+
+    async fn scan(&mut self, owners: &ShardOwners) -> Result<(), Error> {
+        let fenced = self.fenced;
 
         // Without a reservation, the handler has not been called, or an earlier round has got past this step.
         if let Some(row) = fenced.store.get(fenced.keys.positions.clone()).await? {
@@ -36,6 +52,8 @@ pub(super) async fn run(fenced: &FencedProjection<'_>) -> Result<Infallible, Err
 
         fenced.status.note_store_success();
         fenced.status.clear_problem();
+        self.scanned = owners.revision;
+        Ok(())
     }
 }
 
@@ -71,10 +89,8 @@ async fn read_progress(
 }
 
 async fn delete_rows(fenced: &FencedProjection<'_>, prefix: &str) -> Result<(), Error> {
-    let mut next = Some(prefix.to_owned());
-    while let Some(from) = next {
-        let page = fenced.store.range(from, rows::end_of(prefix), PAGE_ROWS).await?;
-        next = page.next_key();
+    let mut scan = RowScan::of_prefix(&*fenced.store, prefix);
+    while let Some(page) = scan.next_page().await? {
         let deletions = Vec::from_iter(page.rows.into_iter().map(|(key, _)| (key, None)));
         fenced.write(&deletions, true).await?;
     }

@@ -1,11 +1,9 @@
-//! Scans after claims to shards: they mark the changes that have no mark, and so also fill or rebuild a projection.
+//! Scans after moves of shards: they mark the changes that have no mark, and so also fill or rebuild a projection.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::time::Duration;
 
 use bytes::Bytes;
-use macula_core::clock::{Clock as _, TokioClock};
 use macula_platform_store::kv::command::Revision;
 use tokio::time::sleep;
 
@@ -13,21 +11,13 @@ use super::fenced::{FencedProjection, not_owner};
 use super::progress::TrackedProgress;
 use super::task::STORE_DELAY_MAX;
 use crate::address::EntityAddress;
+use crate::background_scan::{AfterMove, BackgroundScan, ShardOwners, run_after_moves};
 use crate::error::{EntityStoreError, Error};
-use crate::labels::check::owns_shards;
-use crate::limits::{PAGE_ROWS, SHARDS};
-use crate::placement::directory::TableView;
-use crate::placement::table::KindTable;
 use crate::rows;
 use crate::rows::projection::{ChangeMark, EntityPosition, ProjectionKeys, state_hash};
 use crate::rows::record::EntityRecord;
 use crate::store::RowPage;
-
-/// Time between two questions to owners that have not yet fenced their predecessors.
-const CONFIRM_DELAY: Duration = Duration::from_millis(250);
-
-/// Minimum time between two pages. A scan also pauses for as long as the last page took.
-const PAGE_PAUSE: Duration = Duration::from_millis(10);
+use crate::store::scan::RowScan;
 
 /// Number of positions whose records are read at a time. Each can have a megabyte.
 const POSITIONS_MAX: usize = 64;
@@ -35,15 +25,15 @@ const POSITIONS_MAX: usize = 64;
 /// Progress of the scans, which outlasts a failure of the store.
 #[derive(Debug, Default)]
 pub(super) struct ScanCursor {
-    /// Revision of the last claim before the current or the last scan.
-    claimed: Revision,
+    /// Revision of the owners of the current or the last scan.
+    revision: Revision,
     /// Rows that the current scan has yet to read.
     parts: VecDeque<ScanPart>,
-    /// Key at which the first part goes on; `None` at its beginning.
-    next: Option<String>,
+    /// Last key of the first part whose marks are stored; `None` at its beginning.
+    last_key: Option<String>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum ScanPart {
     Positions,
     Records,
@@ -51,11 +41,10 @@ enum ScanPart {
     PredecessorPositions(ProjectionKeys),
 }
 
-/// Result of the comparison of some rows.
-struct ScannedPage {
-    changed: Vec<EntityAddress>,
-    /// Key of the next page of the same part.
-    next: Option<String>,
+struct ProjectionScan<'a> {
+    fenced: &'a FencedProjection<'a>,
+    progress: &'a TrackedProgress,
+    cursor: &'a mut ScanCursor,
 }
 
 /// Row of an entity's record, and its position.
@@ -65,181 +54,162 @@ struct ComparedEntity {
     position: Option<Bytes>,
 }
 
-impl ScanCursor {
-    fn begin(&mut self, claimed: Revision, progress: &TrackedProgress) {
-        self.claimed = claimed;
-        self.parts.extend([ScanPart::Positions, ScanPart::Records]);
-
-        // A late batch of a predecessor writes its positions before it deletes its marks, so this order misses no entity.
-        for predecessor in progress.new_predecessors() {
-            self.parts.push_back(ScanPart::PredecessorMarks(predecessor.keys.clone()));
-            self.parts.push_back(ScanPart::PredecessorPositions(predecessor.keys));
-        }
-    }
-
-    fn advance(&mut self, next: Option<String>) {
-        if next.is_none() {
-            self.parts.pop_front();
-        }
-        self.next = next;
-    }
-}
-
-/// Scans after each claim, until the store fails. A scan always runs to its end, so that frequent moves cannot starve it.
-pub(super) async fn run_after_claims(
+/// Finishes the scan that a failure has interrupted, and then scans after each move, until the store fails.
+pub(super) async fn run(
     fenced: &FencedProjection<'_>,
     progress: &TrackedProgress,
     cursor: &mut ScanCursor,
 ) -> Result<Infallible, Error> {
-    loop {
-        let Some(part) = cursor.parts.front() else {
-            let claimed = next_claims(fenced, cursor.claimed).await?;
-            drop(fenced.batch.lock().await);
-            cursor.begin(claimed, progress);
-            continue;
-        };
+    let mut scan = ProjectionScan { fenced, progress, cursor };
+    scan.read_parts().await?;
+    run_after_moves(&fenced.task.runtime, &fenced.task.kind, &mut scan).await?;
+    Err(not_owner())
+}
 
-        let began = TokioClock.now();
-        let from = cursor.next.clone();
-        let page = match part {
-            ScanPart::Positions => read_positions(fenced, progress.version, from).await?,
-            ScanPart::Records => read_records(fenced, progress.version, from).await?,
-            ScanPart::PredecessorMarks(keys) => read_marks_of(fenced, keys, from).await?,
-            ScanPart::PredecessorPositions(keys) => read_positions_of(fenced, keys, from).await?,
-        };
+impl BackgroundScan for ProjectionScan<'_> {
+    const AFTER_MOVE: AfterMove = AfterMove::Finish;
 
-        let mark = |id| (fenced.keys.mark(id, ChangeMark::OF_SCAN), Some(Bytes::new()));
-        let marks = Vec::from_iter(page.changed.iter().map(|address| mark(address.id())));
-        let defect = planted!(
-            *fenced.task.runtime.0.bug.lock(),
-            crate::bug::EntityDefect::SkipsProjectionScan
-        );
-        if !marks.is_empty() && !defect {
-            fenced.status.note_filling();
-            match fenced.write(&marks, false).await {
-                // The batches go on meanwhile, and free the space of their marks.
-                Err(EntityStoreError::Full(_)) => {
-                    sleep(STORE_DELAY_MAX).await;
-                    continue;
-                }
-                written => written?,
+    fn scanned_revision(&self) -> Revision {
+        self.cursor.revision
+    }
+
+    async fn scan(&mut self, owners: &ShardOwners) -> Result<(), Error> {
+        // A batch that was read before these owners could store the position of an older state behind the scan.
+        drop(self.fenced.batch.lock().await);
+
+        let cursor = &mut *self.cursor;
+        cursor.revision = owners.revision;
+        cursor.parts.extend([ScanPart::Positions, ScanPart::Records]);
+        // A late batch of a predecessor writes its positions before it deletes its marks, so this order misses no entity.
+        for predecessor in self.progress.new_predecessors() {
+            cursor.parts.push_back(ScanPart::PredecessorMarks(predecessor.keys.clone()));
+            cursor.parts.push_back(ScanPart::PredecessorPositions(predecessor.keys));
+        }
+
+        self.read_parts().await
+    }
+}
+
+impl ProjectionScan<'_> {
+    /// Reads the rest of the current scan, if there is one.
+    async fn read_parts(&mut self) -> Result<(), Error> {
+        while let Some(part) = self.cursor.parts.front().cloned() {
+            self.read_part(&part).await?;
+            self.cursor.parts.pop_front();
+            self.cursor.last_key = None;
+            if self.cursor.parts.is_empty() {
+                self.fenced.status.note_scanned();
             }
         }
+        Ok(())
+    }
 
-        cursor.advance(page.next);
-        if cursor.parts.is_empty() {
-            fenced.status.note_scanned();
+    async fn read_part(&mut self, part: &ScanPart) -> Result<(), Error> {
+        let fenced = self.fenced;
+        let version = self.progress.version;
+        let prefix = match part {
+            ScanPart::Positions => fenced.keys.positions.clone(),
+            ScanPart::Records => rows::states(&fenced.task.kind),
+            ScanPart::PredecessorMarks(keys) => keys.marks.clone(),
+            ScanPart::PredecessorPositions(keys) => keys.positions.clone(),
+        };
+
+        // The row whose key is the bare prefix of the positions is a reservation.
+        let last_key = self.cursor.last_key.as_ref().unwrap_or(&prefix);
+        let mut scan = RowScan::of_prefix(&*fenced.store, &prefix).after(last_key).paced();
+        if matches!(part, ScanPart::Positions) {
+            scan = scan.page_rows(POSITIONS_MAX);
         }
-        sleep(PAGE_PAUSE.max(TokioClock.now() - began)).await;
+
+        while let Some(page) = scan.next_page().await? {
+            let last_key = page.rows.last().map(|(key, _)| key.clone());
+            let changed = match part {
+                ScanPart::Positions => compare_positions(fenced, version, page).await?,
+                ScanPart::Records => compare_records(fenced, version, page).await?,
+                ScanPart::PredecessorMarks(keys) => marked_by(fenced, keys, &page),
+                ScanPart::PredecessorPositions(keys) => compare_with(fenced, keys, page).await?,
+            };
+            write_marks(fenced, &changed).await?;
+            self.cursor.last_key = last_key;
+        }
+        Ok(())
     }
 }
 
-/// Waits for a claim after the revision `last`, until all shards have owners that have fenced the earlier ones. Returns its revision.
-pub(super) async fn next_claims(
+/// Marks some entities, and waits while the store is full.
+async fn write_marks(
     fenced: &FencedProjection<'_>,
-    last: Revision,
-) -> Result<Revision, Error> {
-    let kind = &*fenced.task.kind;
-    let newer_claims = |view: &TableView| {
-        let table = view.as_ref().ok()?.kinds.get(kind)?;
-        let latest = table.claims.values().map(|claim| claim.created).max()?;
-        let is_due = table.claims.len() == usize::from(SHARDS) && latest != last;
-        is_due.then(|| (table.clone(), latest))
-    };
+    changed: &[EntityAddress],
+) -> Result<(), EntityStoreError> {
+    let defect =
+        planted!(*fenced.task.runtime.0.bug.lock(), crate::bug::EntityDefect::SkipsProjectionScan);
+    if changed.is_empty() || defect {
+        return Ok(());
+    }
 
-    let mut view = fenced.task.runtime.0.directory.subscribe();
+    let mark = |id| (fenced.keys.mark(id, ChangeMark::OF_SCAN), Some(Bytes::new()));
+    let marks = Vec::from_iter(changed.iter().map(|address| mark(address.id())));
+    fenced.status.note_filling();
     loop {
-        let found = view.wait_for(|view| newer_claims(view).is_some()).await;
-        let found = found.ok().and_then(|view| newer_claims(&view));
-        let (table, latest) = found.ok_or_else(not_owner)?;
-
-        // The delay also lets the moves of one deploy share a scan.
-        sleep(CONFIRM_DELAY).await;
-        if have_owners_fenced(fenced, &table).await {
-            return Ok(latest);
+        match fenced.write(&marks, false).await {
+            // The batches go on meanwhile, and free the space of their marks.
+            Err(EntityStoreError::Full(_)) => sleep(STORE_DELAY_MAX).await,
+            written => return written,
         }
     }
 }
 
-async fn have_owners_fenced(fenced: &FencedProjection<'_>, table: &KindTable) -> bool {
-    let mut shards_by_owner = BTreeMap::<_, Vec<_>>::new();
-    for (number, claim) in &table.claims {
-        shards_by_owner.entry(claim.node).or_default().push(*number);
-    }
-
-    for (owner, shards) in shards_by_owner {
-        if !owns_shards(&fenced.task.runtime, owner, &fenced.task.kind, shards).await {
-            return false;
-        }
-    }
-    true
-}
-
-/// Reads a page of positions, which also finds the deleted entities.
-async fn read_positions(
+/// Returns the changed entities in a page of positions, which include the deleted ones.
+async fn compare_positions(
     fenced: &FencedProjection<'_>,
     version: u32,
-    from: Option<String>,
-) -> Result<ScannedPage, Error> {
-    let prefix = &fenced.keys.positions;
-    let page = read_page(fenced, prefix, from, POSITIONS_MAX).await?;
-    let next = page.next_key();
-
-    let positions = with_addresses(fenced, prefix, page.rows);
+    page: RowPage,
+) -> Result<Vec<EntityAddress>, Error> {
+    let positions = with_addresses(fenced, &fenced.keys.positions, page.rows);
     let keys = positions.iter().map(|(address, _)| rows::state(address)).collect();
     let records = fenced.store.get_many(keys).await?;
 
     let entities = positions.into_iter().zip(records).map(|((address, position), record)| {
         ComparedEntity { address, record, position: Some(position) }
     });
-    let changed = entities.filter(|it| it.has_changed(version)).map(|it| it.address).collect();
-    Ok(ScannedPage { changed, next })
+    Ok(entities.filter(|it| it.has_changed(version)).map(|it| it.address).collect())
 }
 
-async fn read_records(
+/// Returns the changed entities in a page of records, which include the new ones.
+async fn compare_records(
     fenced: &FencedProjection<'_>,
     version: u32,
-    from: Option<String>,
-) -> Result<ScannedPage, Error> {
-    let prefix = rows::states(&fenced.task.kind);
-    let page = read_page(fenced, &prefix, from, PAGE_ROWS).await?;
-    let next = page.next_key();
-
-    let records = with_addresses(fenced, &prefix, page.rows);
+    page: RowPage,
+) -> Result<Vec<EntityAddress>, Error> {
+    let records = with_addresses(fenced, &rows::states(&fenced.task.kind), page.rows);
     let keys = records.iter().map(|(address, _)| fenced.keys.position(address)).collect();
     let positions = fenced.store.get_many(keys).await?;
 
     let entities = records.into_iter().zip(positions).map(|((address, record), position)| {
         ComparedEntity { address, record: Some(record), position }
     });
-    let changed = entities.filter(|it| it.has_changed(version)).map(|it| it.address).collect();
-    Ok(ScannedPage { changed, next })
+    Ok(entities.filter(|it| it.has_changed(version)).map(|it| it.address).collect())
 }
 
-/// Reads a page of a predecessor's marks. Its handler may have stored any state of these entities, and then have failed.
-async fn read_marks_of(
+/// Returns the entities in a page of a predecessor's marks. Its handler may have stored any of their states, and then have failed.
+fn marked_by(
     fenced: &FencedProjection<'_>,
     predecessor: &ProjectionKeys,
-    from: Option<String>,
-) -> Result<ScannedPage, Error> {
-    let page = read_page(fenced, &predecessor.marks, from, PAGE_ROWS).await?;
-
+    page: &RowPage,
+) -> Vec<EntityAddress> {
     let ids = page.rows.iter().filter_map(|(key, _)| predecessor.marked_id(key));
-    let mut changed =
+    let mut marked =
         Vec::from_iter(ids.filter_map(|id| EntityAddress::new(&fenced.task.kind, id).ok()));
-    changed.dedup();
-    Ok(ScannedPage { changed, next: page.next_key() })
+    marked.dedup();
+    marked
 }
 
-/// Reads a page of a predecessor's positions, and finds the entities of which this projection has got no state, or another one.
-async fn read_positions_of(
+/// Returns the entities in a page of a predecessor's positions of which this projection has got no state, or another one.
+async fn compare_with(
     fenced: &FencedProjection<'_>,
     predecessor: &ProjectionKeys,
-    from: Option<String>,
-) -> Result<ScannedPage, Error> {
-    let page = read_page(fenced, &predecessor.positions, from, PAGE_ROWS).await?;
-    let next = page.next_key();
-
+    page: RowPage,
+) -> Result<Vec<EntityAddress>, Error> {
     let earlier = with_addresses(fenced, &predecessor.positions, page.rows);
     let keys = earlier.iter().map(|(address, _)| fenced.keys.position(address)).collect();
     let own = fenced.store.get_many(keys).await?;
@@ -250,17 +220,7 @@ async fn read_positions_of(
         let has_same_state = own_state.is_some() && own_state == state_in(&earlier);
         (!has_same_state).then_some(address)
     });
-    Ok(ScannedPage { changed: changed.collect(), next })
-}
-
-async fn read_page(
-    fenced: &FencedProjection<'_>,
-    prefix: &str,
-    from: Option<String>,
-    rows_max: usize,
-) -> Result<RowPage, EntityStoreError> {
-    let from = from.unwrap_or_else(|| rows::after(prefix));
-    fenced.store.range(from, rows::end_of(prefix), rows_max).await
+    Ok(changed.collect())
 }
 
 fn with_addresses(

@@ -18,6 +18,7 @@ use crate::error::EntityStoreError;
 use crate::rows;
 use crate::store::EntityStore;
 use crate::store::ownership::OwningCluster;
+use crate::store::scan::RowScan;
 
 /// Prefix of the positions and of the progress of all projections.
 pub(crate) const POSITIONS: &str = "projected/";
@@ -178,20 +179,19 @@ pub(crate) async fn reservations(
     let prefix = format!("{POSITIONS}{kind}/");
     let mut reservations = BTreeMap::new();
 
-    let mut from = prefix.clone();
+    let mut scan = RowScan::of_prefix(store, &prefix).page_rows(1);
     for _ in 0..NAME_READS_MAX {
-        let page = store.range(from, rows::end_of(&prefix), 1).await?;
+        let page = scan.next_page().await?.unwrap_or_default();
         let Some((key, row)) = page.rows.first() else { break };
 
         // The row of a progress has no further slash. A reservation comes before the positions of its projection.
         let Some((name, id)) = key.strip_prefix(&prefix).and_then(|it| it.split_once('/')) else {
-            from = rows::after(key);
             continue;
         };
         if id.is_empty() {
             reservations.insert(name.to_owned(), reservation_in(row));
         }
-        from = rows::end_of(&format!("{prefix}{name}/"));
+        scan.skip_prefix(&format!("{prefix}{name}/"));
     }
     Ok(reservations)
 }

@@ -18,13 +18,11 @@ use memchr::memmem::Finder;
 use serde::de::IgnoredAny;
 
 use crate::error::Error;
+use crate::limits::KEY_SHAPE_LEN_MAX;
 
 const PREFIX: &str = "$macula.rows/";
 
 const KEY_SHAPE_PREFIX: &str = "/keys=";
-
-/// Maximum length of the shape of a map's keys, in bytes. With it, the longest reference is still a [`STR8`].
-pub(crate) const KEY_SHAPE_LEN_MAX: usize = 100;
 
 /// MessagePack marker of an array of two values.
 const PAIR: u8 = 0x92;

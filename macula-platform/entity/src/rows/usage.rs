@@ -16,7 +16,8 @@ use crate::address::EntityAddress;
 use crate::error::EntityStoreError;
 use crate::limits::millis;
 use crate::rows::{self, journal};
-use crate::store::{EntityStore, for_each_row};
+use crate::store::EntityStore;
+use crate::store::scan::RowScan;
 use crate::wire::EntityMessage;
 
 /// Maximum number of entities that one measurement wakes, so that the longest addresses fit into a notice.
@@ -118,13 +119,13 @@ pub(crate) async fn measure(
                 let name = key.strip_prefix(&table).unwrap_or(key);
                 found.add_record(&kind, name, value, now_ms);
             };
-            for_each_row(store, format!("{table}{tenant}/"), add_record).await?;
+            RowScan::of_prefix(store, &format!("{table}{tenant}/")).for_each(add_record).await?;
         }
 
         let add_message = |key: &str, value: &Bytes| {
             found.data_len += of_message_row(tenant, key, value).unwrap_or(0);
         };
-        for_each_row(store, rows::kind_inboxes(&kind), add_message).await?;
+        RowScan::of_prefix(store, &rows::kind_inboxes(&kind)).for_each(add_message).await?;
 
         // A journal lasts only moments, and its host counts its writes meanwhile.
         let add_row = |key: &str, value: &Bytes| {
@@ -132,7 +133,9 @@ pub(crate) async fn measure(
                 found.data_len += key.len() + value.len();
             }
         };
-        for_each_row(store, format!("{}{tenant}/", rows::kind_own_rows(&kind)), add_row).await?;
+        RowScan::of_prefix(store, &format!("{}{tenant}/", rows::kind_own_rows(&kind)))
+            .for_each(add_row)
+            .await?;
     }
     Ok(found)
 }

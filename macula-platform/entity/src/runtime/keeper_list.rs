@@ -23,8 +23,9 @@ use crate::limits::PAGE_ROWS;
 use crate::placement::keeper_notes::KeeperNotes;
 use crate::rows;
 use crate::rows::record::EntityRecord;
+use crate::store::EntityStore;
+use crate::store::scan::RowScan;
 use crate::store::selection::EntityStores;
-use crate::store::{EntityStore, for_each_row};
 use crate::system_kind::{KeeperContent, KeeperText, SenderKinds, SystemKind};
 use crate::wire::StoreMarker;
 
@@ -148,7 +149,7 @@ impl KeeperList {
             };
             self.keepers.insert(keeper, senders);
         };
-        Ok(for_each_row(store, states.clone(), visit).await?)
+        Ok(RowScan::of_prefix(store, &states).for_each(visit).await?)
     }
 
     fn add_messages(&mut self, keeper: EntityAddress, senders: Option<Vec<EntityAddress>>) {

@@ -23,7 +23,8 @@ use crate::placement::table::PlacementTable;
 use crate::rows;
 use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
-use crate::store::{EntityStore, for_each_row};
+use crate::store::EntityStore;
+use crate::store::scan::RowScan;
 use crate::system_kind::KeeperContent;
 use crate::wire::EntityMessage;
 use crate::wire::erasure::{ERASE_ITEMS_REQUEST, ERASURE_RECEIPT, ErasureReceipt};
@@ -216,7 +217,7 @@ async fn remove_notes(
             unused.retain(|note| !note.matches(keeper.id()));
         }
     };
-    for_each_row(store, rows::kind_inboxes(SYSTEM_KIND), visit_message).await?;
+    RowScan::of_prefix(store, &rows::kind_inboxes(SYSTEM_KIND)).for_each(visit_message).await?;
 
     let states = rows::states(SYSTEM_KIND);
     let visit_record = |key: &str, row: &Bytes| {
@@ -224,7 +225,7 @@ async fn remove_notes(
             unused.retain(|note| !note.matches(key.strip_prefix(&states).unwrap_or(key)));
         }
     };
-    for_each_row(store, states.clone(), visit_record).await?;
+    RowScan::of_prefix(store, &states).for_each(visit_record).await?;
 
     let kv = runtime.0.parts.kv.for_new_user();
     for note in unused {

@@ -20,7 +20,8 @@ use crate::placement::keeper_notes::KeeperNote;
 use crate::placement::table::PlacementTable;
 use crate::rows::record::EntityRecord;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
-use crate::store::{EntityStore, for_each_row};
+use crate::store::EntityStore;
+use crate::store::scan::RowScan;
 use crate::system_kind::EntitySelection;
 use crate::wire::erasure::ErasureReceipt;
 use crate::wire::{EntityMessage, Request, Response, VolatileQuery};
@@ -224,7 +225,7 @@ impl PrefixSearch {
                 found = Some(keeper);
             }
         };
-        for_each_row(&*self.store, inbox, visit).await?;
+        RowScan::of_prefix(&*self.store, &inbox).for_each(visit).await?;
         Ok(found)
     }
 

@@ -68,11 +68,11 @@ pub use hosting::Entities;
 pub use macula_platform::entity::EntityMessage;
 #[doc(inline)]
 pub use macula_platform::entity::{
-    Config, CopyReport, DeletionProgress, EntityAddress, EntityDeletion, EntityKey, EntityLog, EntityLogRange,
-    EntityMap, EntityMapKey, EntityMapRange, EntityPage, EntityPlacement, EntityRepair,
-    EntityRuntime, Error, HostShards, InboxMessage, KindShards, KindStatus, LabelPage, LabelQuery,
-    LabelRow, LabelValue, SessionCall, ShardMove, StoredCollection, StoredEntity, StoredFailure,
-    StoredReminder, UnhostedKind, limits,
+    Config, CopyReport, DeletionProgress, EntityAddress, EntityDeletion, EntityKey, EntityLog,
+    EntityLogRange, EntityMap, EntityMapKey, EntityMapRange, EntityPage, EntityPlacement,
+    EntityRepair, EntityRuntime, Error, HostShards, InboxMessage, KindShards, KindStatus,
+    LabelPage, LabelQuery, LabelRow, LabelValue, SessionCall, ShardMove, StoredCollection,
+    StoredEntity, StoredFailure, StoredReminder, UnhostedKind, limits,
 };
 pub use projection::{LogChange, StateChange};
 #[doc(hidden)]

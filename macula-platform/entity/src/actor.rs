@@ -367,10 +367,17 @@ impl HostEffects {
                     |row| host::Input::Loaded(id, row),
                 );
             }
-            host::Output::Range { purpose, from, to, rows_max } => self.use_store(
-                move |store| async move { store.range(from, to, rows_max).await },
-                |page| host::Input::Range(purpose, page),
-            ),
+            host::Output::Range { purpose, from, to, rows_max } => {
+                if matches!(purpose, host::RangePurpose::Upkeep(..)) {
+                    let is_wide =
+                        self.store.lock().as_ref().is_some_and(|it| it.takes_wide_commits());
+                    self.inbox.push_unbounded(Input::Host(host::Input::WideCommits(is_wide)));
+                }
+                self.use_store(
+                    move |store| async move { store.range(from, to, rows_max).await },
+                    |page| host::Input::Range(purpose, page),
+                );
+            }
             host::Output::Commit(number, commit) => self.commit(number, commit),
             host::Output::Measure(tenant) => {
                 let kinds = self.runtime.readable_kinds();

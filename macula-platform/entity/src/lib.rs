@@ -78,9 +78,7 @@ mod wire;
 pub use actor::{HOST_ID, check_hostable, host_kind, host_worker};
 pub use address::{EntityAddress, EntityAddressInternals};
 pub use client::{CallOrigin, EntityClient, EntityRequest, SessionCall};
-pub use collection::{
-    EntityLog, EntityLogRange, EntityMap, EntityMapRange, store_collections,
-};
+pub use collection::{EntityLog, EntityLogRange, EntityMap, EntityMapRange, store_collections};
 #[doc(hidden)]
 pub use compat::{EntityJob, JobActions, JobOutcome};
 pub use config::{Config, KindOptions};

@@ -79,7 +79,7 @@ pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(300);
 /// Maximum number of rows in a commit.
 pub(crate) const COMMIT_ROWS_MAX: usize = macula_platform_store::kv::limits::OPS_MAX;
 
-/// Maximum number of rows in a *wide* commit. Only keepers make those, and only in a store that takes them.
+/// Maximum number of rows in a *wide* commit. Only keepers and journals make those, and only in a store that takes them.
 pub(crate) const WIDE_COMMIT_ROWS_MAX: usize = macula_platform_store::kv::limits::WIDE_OPS_MAX;
 
 /// Maximum number of rows that one turn adds to a wide commit, with the messages that it sends and handles.

@@ -294,7 +294,10 @@ impl EntityStore for FaultyStore {
 
         let is_of_keeper =
             matches!(&*commit.fences, [(fence, _)] if fence.starts_with(SYSTEM_KIND));
-        let is_wide = is_of_keeper && self.takes_wide_commits();
+        let is_short =
+            |(_, value): &(_, Option<Bytes>)| value.as_ref().is_none_or(|it| it.len() < 56 << 10);
+        let is_of_journal = commit.fences.len() == 1 && commit.writes.iter().all(is_short);
+        let is_wide = (is_of_keeper || is_of_journal) && self.takes_wide_commits();
         let rows_max = if is_wide { WIDE_COMMIT_ROWS_MAX } else { COMMIT_ROWS_MAX };
         let keys: BTreeSet<_> = commit.writes.iter().map(|(key, _)| key).collect();
         let values = commit.writes.iter().flat_map(|(_, value)| value).map(Bytes::len);

@@ -97,7 +97,6 @@ use suspects::CrashSuspects;
 use wake_queue::WakeQueue;
 
 pub(crate) use kinds::KindSettings;
-#[cfg(test)]
 pub(crate) use messages::RangePurpose;
 pub(crate) use messages::{ActivationId, ActorEvent, CallResponder, Input, KindReport, Output};
 pub(crate) use processes::KindProcesses;
@@ -137,6 +136,7 @@ pub(crate) struct ShardHost {
     pub(crate) keeper_notes: HostKeeperNotes,
     /// True for the embedded store, which shows only commits that a majority has.
     is_embedded: bool,
+    takes_wide_commits: bool,
     /// Last error of an operation that calls wait for.
     store_error: Option<EntityStoreError>,
 
@@ -180,6 +180,7 @@ impl ShardHost {
             outdated_host: None,
             keeper_notes: HostKeeperNotes::default(),
             is_embedded: false,
+            takes_wide_commits: false,
             store_error: None,
             shards: OwnedShards::default(),
             activations: ActivationTable::default(),
@@ -358,6 +359,7 @@ impl Machine for ShardHost {
             Input::KeeperNotes(notes) => self.keeper_notes.stored = notes,
             Input::Store { is_embedded } => self.is_embedded = is_embedded,
             Input::Partitioned(is_partitioned) => self.commits.set_partitioned(is_partitioned),
+            Input::WideCommits(takes_them) => self.takes_wide_commits = takes_them,
             Input::Processes(processes) => self.set_processes(now, processes),
             Input::Disturbed(cause) => {
                 self.last_disturbance = Some(HostDisturbance { seen_at: now, cause });

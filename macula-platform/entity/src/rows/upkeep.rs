@@ -11,11 +11,11 @@ use bytes::Bytes;
 use macula_core::wire::BodyError;
 
 use crate::address::EntityAddress;
-use crate::limits::{COMMIT_ROWS_MAX, SESSION_TTL, millis};
+use crate::limits::{COMMIT_ROWS_MAX, REQUEST_LEN_MAX, SESSION_TTL, WIDE_COMMIT_ROWS_MAX, millis};
 use crate::rows::own::RowWrite;
 use crate::rows::record::EntityRecord;
 use crate::rows::record::inventory::{ALL_ENTRIES, JournalPhase};
-use crate::rows::reference::{entry_key, index_key};
+use crate::rows::reference::{self, CollectionRef, CollectionType, entry_key, index_key};
 use crate::rows::{self, journal};
 use crate::store::RowPage;
 
@@ -25,6 +25,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Number of rows in a commit after the store has refused a larger one. The embedded store may limit the bytes that a commit
 /// replaces, and this many of the longest rows fit beside the record.
 pub(crate) const SMALL_COMMIT_ROWS: usize = 3;
+
+/// Maximum length of a row in a wide commit, in bytes. The embedded store refuses such a commit if a row has about twice that.
+const WIDE_ROW_LEN_MAX: usize = 28 << 10;
+
+/// Maximum number of the upkeep's rows in a wide commit. The rest is left for the record and its indices.
+const WIDE_ROWS_MAX: usize = WIDE_COMMIT_ROWS_MAX - COMMIT_ROWS_MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UpkeepTask {
@@ -161,6 +167,46 @@ impl UpkeepPass {
             .find(|(key, _)| !self.rewritten.contains(key))
     }
 
+    /// Returns the next writes with which a commit of these rows becomes wide. No turn runs until a journal has moved, and the
+    /// journal of a converted `Vec` can have 100,000 entries.
+    ///
+    /// The store may refuse a wide commit that has a long row, or replaces long ones. So only short, new entries qualify, and the
+    /// commit must not have the record. The end of a pass changes the record, but its last write deletes a row of the journal, which
+    /// is no new entry. The keys differ from those in the commit, because no two writes of a journal have the same key.
+    pub(crate) fn poll_wide_writes(
+        &mut self,
+        address: &EntityAddress,
+        record: &EntityRecord,
+        commit: &[RowWrite],
+    ) -> Vec<RowWrite> {
+        let len_of = |(key, value): &RowWrite| key.len() + value.as_ref().map_or(0, Bytes::len);
+        let is_short = |write: &RowWrite| len_of(write) <= WIDE_ROW_LEN_MAX;
+        let has_journal_writes =
+            self.task == UpkeepTask::Journal(JournalPhase::Valid) && !self.writes.is_empty();
+        let was_refused = self.rows_max < COMMIT_ROWS_MAX;
+        if !has_journal_writes || was_refused || !commit.iter().all(is_short) {
+            return Vec::new();
+        }
+
+        let prefixes = prefixes_of_new_entries(address, record);
+        let is_new = |(key, value): &RowWrite| {
+            value.is_some() && prefixes.iter().any(|prefix| key.starts_with(prefix))
+        };
+
+        let mut len: usize = commit.iter().map(len_of).sum();
+        let mut writes = Vec::new();
+        while commit.len() + writes.len() < WIDE_ROWS_MAX
+            && len <= REQUEST_LEN_MAX
+            && let Some(write) = self.writes.pop_front_if(|write| is_new(write) && is_short(write))
+        {
+            if !self.rewritten.contains(&write.0) {
+                len += len_of(&write);
+                writes.push(write);
+            }
+        }
+        writes
+    }
+
     /// Returns the keys of which a page has to be read now.
     pub(crate) fn poll_read<'a>(
         &mut self,
@@ -238,4 +284,11 @@ impl UpkeepPass {
         self.writes.push_back((key, new_value));
         Ok(())
     }
+}
+
+/// Returns the prefixes of the collections in which the last turn has replaced no entry: all logs, and the maps that it has created.
+fn prefixes_of_new_entries(address: &EntityAddress, record: &EntityRecord) -> Vec<String> {
+    let only_adds = |found: &CollectionRef| found.of == CollectionType::Log || found.revision == 1;
+    let collections = reference::all_in(record.state.as_deref()).into_iter().filter(only_adds);
+    collections.map(|found| rows::own_rows(address) + &entry_key(found.id, "")).collect()
 }

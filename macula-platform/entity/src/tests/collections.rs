@@ -2,7 +2,7 @@
 
 use macula_core::settings::{ms, secs};
 use macula_core::wire;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::account::{AccountOp, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
@@ -74,6 +74,28 @@ async fn large_request_is_atomic_whenever_its_owner_dies() {
     }
     counts.dedup();
     assert_eq!(counts, [1, 201]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn conversion_of_a_long_vec_or_map_fails_no_call() {
+    for (is_embedded, log_len, map_len) in
+        [(false, 40_000, 0), (false, 0, 30_000), (true, 30_000, 0)]
+    {
+        let setup = ClusterSetup { is_embedded, has_one_voter: true, ..ClusterSetup::default() };
+        let cluster = AccountCluster::start(1, setup).await;
+        cluster.shelf(&[push(1)]).await.unwrap();
+
+        // Outside of a turn, collections are encoded as a `Vec` and a `BTreeMap` are.
+        let state = wire::encode(&Shelf::with_entries(log_len, map_len)).unwrap();
+        cluster.caller.repair(&address(ID), EntityRepair::ReplaceState(state)).await.unwrap();
+        cluster.rates.lock().commit_delay = ms(25);
+
+        cluster.shelf(&[push(1)]).await.unwrap();
+        let began = Instant::now();
+        cluster.shelf(&[ShelfOp::ReadPage]).await.unwrap();
+        assert!(began.elapsed() < secs(1), "a call has waited for {:?}", began.elapsed());
+        cluster.shelf(&[ShelfOp::ReadAll]).await.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -118,6 +118,15 @@ pub(super) async fn handle(turn: EntityTurn) -> Result<TurnOutcome, Error> {
 }
 
 impl Shelf {
+    pub(super) fn with_entries(log_len: u64, map_len: u64) -> Self {
+        Self {
+            log: (0..log_len).map(|_| (0, String::new())).collect(),
+            map: (0..map_len).map(|key| (key, (0, String::new()))).collect(),
+            log_model: (0..log_len).map(|index| (index, 0)).collect(),
+            map_model: (0..map_len).map(|key| (key, 0)).collect(),
+        }
+    }
+
     pub(super) async fn compare_all(&self) -> Result<(), Error> {
         self.compare_pages((Bound::Unbounded, Bound::Unbounded), usize::MAX).await
     }

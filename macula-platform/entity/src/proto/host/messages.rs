@@ -84,6 +84,8 @@ pub(crate) enum Input {
     },
     /// True if a commit should have the entities of only one [partition](crate::StorePartition).
     Partitioned(bool),
+    /// True if the store [takes wide commits](crate::EntityStore::takes_wide_commits). This precedes each page of the upkeep.
+    WideCommits(bool),
     Processes(KindProcesses),
     /// Handlers that run now may fail for this reason, and not by their own fault.
     Disturbed(&'static str),

@@ -165,6 +165,13 @@ impl ShardHost {
                 activation.pending.upkeep_rows += 1;
                 activation.pending.frees_rows = true;
             }
+            if self.takes_wide_commits && !activation.pending.has_record() {
+                let commit = &activation.pending.rows;
+                let writes = pass.poll_wide_writes(&id.address, activation.record(), commit);
+                activation.pending.upkeep_rows += writes.len();
+                activation.pending.frees_rows |= !writes.is_empty();
+                activation.pending.rows.extend(writes);
+            }
 
             if !pass.is_done() {
                 if let Some(keys) = pass.poll_read(now, activation.uncommitted_rows()) {

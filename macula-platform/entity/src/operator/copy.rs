@@ -20,7 +20,7 @@ use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
 use crate::placement::directory;
 use crate::placement::table::{COPY_KEY, PlacementTable};
 use crate::runtime::EntityRuntime;
-use crate::store::ownership::{check_owner, check_unclaimed, claim};
+use crate::store::ownership::{check_no_owner, check_owner, take_ownership};
 use crate::store::scan::RowScan;
 use crate::store::selection::put_marker;
 use crate::store::{EntityStore, StoreCommit};
@@ -79,7 +79,7 @@ pub(crate) async fn copy(
             "the entities are already in the store {to:?}, or in a database of which it is a restored dump"
         )));
     }
-    check_unclaimed(&*target).await?;
+    check_no_owner(&*target).await?;
     check_owner(&*target, kv).await?;
     for scan in table_scans(&*target) {
         let page = scan.page_rows(1).first_page().await?;
@@ -90,7 +90,7 @@ pub(crate) async fn copy(
         }
     }
 
-    let target = claim(target, kv).await?;
+    let target = take_ownership(target, kv).await?;
     check_hosts(runtime, &table, &new_marker).await?;
     while_paused(kv, Some(chosen), async |began| {
         let earlier_kinds = table.kinds.into_keys().collect();

@@ -133,7 +133,7 @@ pub(crate) async fn check_owner(store: &dyn EntityStore, kv: &Kv) -> Result<(), 
 }
 
 /// Checks, before a cluster begins to use a store, that no release without owners has used it.
-pub(crate) async fn check_unclaimed(store: &dyn EntityStore) -> Result<(), Error> {
+pub(crate) async fn check_no_owner(store: &dyn EntityStore) -> Result<(), Error> {
     let Some(shared) = store.shared() else { return Ok(()) };
     // Hosts write the owner before they use the store, so the reads have the opposite order.
     if shared.is_used().await? && OwningCluster::read(store).await?.is_none() {
@@ -143,7 +143,7 @@ pub(crate) async fn check_unclaimed(store: &dyn EntityStore) -> Result<(), Error
 }
 
 /// Returns the store for use by this cluster, which becomes its owner if it has none.
-pub(crate) async fn claim(
+pub(crate) async fn take_ownership(
     store: Arc<dyn EntityStore>,
     kv: &Kv,
 ) -> Result<Arc<dyn EntityStore>, Error> {
@@ -164,17 +164,17 @@ pub(crate) async fn claim(
     if Some(local.succeed(stored.as_ref())?) != stored {
         update(&*store, &|stored| local.succeed(stored)).await?;
     }
-    Ok(Arc::new(ClaimedStore { store, cluster: local.id }))
+    Ok(Arc::new(OwnedStore { store, cluster: local.id }))
 }
 
 /// Store that gives out epochs only while it belongs to a cluster.
 #[derive(Debug)]
-struct ClaimedStore {
+struct OwnedStore {
     store: Arc<dyn EntityStore>,
     cluster: String,
 }
 
-impl EntityStore for ClaimedStore {
+impl EntityStore for OwnedStore {
     fn id(&self) -> StoreFuture<'_, String> {
         self.store.id()
     }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::EntityStore;
 use super::embedded::EmbeddedStore;
-use super::ownership::{check_owner, check_unclaimed, claim};
+use super::ownership::{check_no_owner, check_owner, take_ownership};
 use crate::error::Error;
 use crate::wire::StoreMarker;
 
@@ -138,15 +138,15 @@ impl EntityStores {
                 marker.name, marker.id, found.id
             )));
         }
-        claim(store, &self.kv).await
+        take_ownership(store, &self.kv).await
     }
 
     /// Chooses the store of a cluster, unless another node has done so. The right to a hosted kind allows that.
     pub(crate) async fn choose(&self, kv: &Kv, kind: Option<&Arc<str>>) -> Result<(), Error> {
         let (store, marker) =
             self.open_named(self.named.last().map_or(EMBEDDED, |(name, _)| name)).await?;
-        check_unclaimed(&*store).await?;
-        claim(store, kv).await?;
+        check_no_owner(&*store).await?;
+        take_ownership(store, kv).await?;
 
         let absent =
             |key: &str| TxnCondition { key: key.to_owned().into(), holds: Compare::Absent };

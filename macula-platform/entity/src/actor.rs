@@ -9,6 +9,7 @@ mod worker;
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -368,15 +369,7 @@ impl HostEffects {
                 );
             }
             host::Output::Range { purpose, from, to, rows_max } => {
-                if matches!(purpose, host::RangePurpose::Upkeep(..)) {
-                    let is_wide =
-                        self.store.lock().as_ref().is_some_and(|it| it.takes_wide_commits());
-                    self.inbox.push_unbounded(Input::Host(host::Input::WideCommits(is_wide)));
-                }
-                self.use_store(
-                    move |store| async move { store.range(from, to, rows_max).await },
-                    |page| host::Input::Range(purpose, page),
-                );
+                self.read_page(purpose, from..to, rows_max)
             }
             host::Output::Commit(number, commit) => self.commit(number, commit),
             host::Output::Measure(tenant) => {
@@ -429,6 +422,17 @@ impl HostEffects {
             }
             host::Output::Report(report) => self.record(report),
         }
+    }
+
+    fn read_page(&mut self, purpose: host::RangePurpose, keys: Range<String>, rows_max: usize) {
+        if matches!(purpose, host::RangePurpose::Upkeep(..)) {
+            let is_wide = self.store.lock().as_ref().is_some_and(|it| it.takes_wide_commits());
+            self.inbox.push_unbounded(Input::Host(host::Input::WideCommits(is_wide)));
+        }
+        self.use_store(
+            move |store| async move { store.range(keys.start, keys.end, rows_max).await },
+            |page| host::Input::Range(purpose, page),
+        );
     }
 
     fn commit(&mut self, number: u64, commit: StoreCommit) {

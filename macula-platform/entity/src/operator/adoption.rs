@@ -6,7 +6,7 @@ use super::copy::{switch, while_paused};
 use crate::error::Error;
 use crate::placement::directory;
 use crate::runtime::EntityRuntime;
-use crate::store::ownership::{OwningCluster, check_no_owner, check_owner};
+use crate::store::ownership::{OwningCluster, check_earlier_use, check_owner};
 use crate::store::selection::NEXT_SUFFIX;
 use crate::store::{EntityStore, SharedEntityStore, StoreFinding};
 use crate::wire::StoreMarker;
@@ -167,7 +167,7 @@ async fn diagnose_owner(
     let mut id = None;
     if shared.exists().await? {
         if marker.is_none() {
-            check_no_owner(store).await?;
+            check_earlier_use(store).await?;
         }
         check_owner(store, &kv).await?;
         id = Some(store.id().await?);

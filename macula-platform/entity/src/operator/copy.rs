@@ -20,7 +20,7 @@ use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
 use crate::placement::directory;
 use crate::placement::table::{COPY_KEY, PlacementTable};
 use crate::runtime::EntityRuntime;
-use crate::store::ownership::{check_no_owner, check_owner, take_ownership};
+use crate::store::ownership::{check_earlier_use, check_owner, take_ownership};
 use crate::store::scan::RowScan;
 use crate::store::selection::put_marker;
 use crate::store::{EntityStore, StoreCommit};
@@ -79,7 +79,7 @@ pub(crate) async fn copy(
             "the entities are already in the store {to:?}, or in a database of which it is a restored dump"
         )));
     }
-    check_no_owner(&*target).await?;
+    check_earlier_use(&*target).await?;
     check_owner(&*target, kv).await?;
     for scan in table_scans(&*target) {
         let page = scan.page_rows(1).first_page().await?;

@@ -133,7 +133,7 @@ pub(crate) async fn check_owner(store: &dyn EntityStore, kv: &Kv) -> Result<(), 
 }
 
 /// Checks, before a cluster begins to use a store, that no release without owners has used it.
-pub(crate) async fn check_no_owner(store: &dyn EntityStore) -> Result<(), Error> {
+pub(crate) async fn check_earlier_use(store: &dyn EntityStore) -> Result<(), Error> {
     let Some(shared) = store.shared() else { return Ok(()) };
     // Hosts write the owner before they use the store, so the reads have the opposite order.
     if shared.is_used().await? && OwningCluster::read(store).await?.is_none() {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::EntityStore;
 use super::embedded::EmbeddedStore;
-use super::ownership::{check_no_owner, check_owner, take_ownership};
+use super::ownership::{check_earlier_use, check_owner, take_ownership};
 use crate::error::Error;
 use crate::wire::StoreMarker;
 
@@ -145,7 +145,7 @@ impl EntityStores {
     pub(crate) async fn choose(&self, kv: &Kv, kind: Option<&Arc<str>>) -> Result<(), Error> {
         let (store, marker) =
             self.open_named(self.named.last().map_or(EMBEDDED, |(name, _)| name)).await?;
-        check_no_owner(&*store).await?;
+        check_earlier_use(&*store).await?;
         take_ownership(store, kv).await?;
 
         let absent =

@@ -1,8 +1,9 @@
 //! Collections and stored replies: their cost, their journal, their space, and their repairs.
 
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::settings::{ms, secs};
 use macula_core::wire;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::account::{AccountOp, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
@@ -91,9 +92,10 @@ async fn conversion_of_a_long_vec_or_map_fails_no_call() {
         cluster.rates.lock().commit_delay = ms(25);
 
         cluster.shelf(&[push(1)]).await.unwrap();
-        let began = Instant::now();
+        let began = TokioClock.now();
         cluster.shelf(&[ShelfOp::ReadPage]).await.unwrap();
-        assert!(began.elapsed() < secs(1), "a call has waited for {:?}", began.elapsed());
+        let waited = TokioClock.now() - began;
+        assert!(waited < secs(1), "a call has waited for {waited:?}");
         cluster.shelf(&[ShelfOp::ReadAll]).await.unwrap();
     }
 }

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use macula_core::clock::{Clock as _, TokioClock};
+use tokio::time::sleep;
 
 use crate::harness::MemoryStore;
 use crate::store::scan::{RowScan, ScanOrder};
@@ -61,15 +62,15 @@ async fn scan_skips_a_prefix_and_never_goes_back() {
 async fn paced_scan_pauses_for_as_long_as_the_last_page_took() {
     let store = store_with(&["a/1", "a/2", "a/3", "a/4"]).await;
     let mut scan = RowScan::of_prefix(&store, "a/").page_rows(1).paced();
-    let began = Instant::now();
+    let began = TokioClock.now();
     next_keys(&mut scan).await.unwrap();
-    let read_ms = u64::try_from(began.elapsed().as_millis()).unwrap();
+    let read_ms = u64::try_from((TokioClock.now() - began).as_millis()).unwrap();
     assert!(read_ms < 10, "the first page has waited for {read_ms} ms");
 
     for (work_ms, pause_ms) in [(0, 10), (300, read_ms + 300), (60_000, 5_000)] {
         sleep(Duration::from_millis(work_ms)).await;
-        let began = Instant::now();
+        let began = TokioClock.now();
         next_keys(&mut scan).await.unwrap();
-        assert_eq!(began.elapsed(), Duration::from_millis(pause_ms + read_ms));
+        assert_eq!(TokioClock.now() - began, Duration::from_millis(pause_ms + read_ms));
     }
 }

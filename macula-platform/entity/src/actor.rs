@@ -369,7 +369,7 @@ impl HostEffects {
                 );
             }
             host::Output::Range { purpose, from, to, rows_max } => {
-                self.read_page(purpose, from..to, rows_max)
+                self.read_page(purpose, from..to, rows_max);
             }
             host::Output::Commit(number, commit) => self.commit(number, commit),
             host::Output::Measure(tenant) => {

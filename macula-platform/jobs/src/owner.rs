@@ -6,10 +6,9 @@
 //! # Invariants of a request
 //!
 //! 1. At most one request is open. That request waits for one read, or for one timeout.
-//! 2. A step that needs an unread row stops with [`MissingRows`], and runs again after the read. So a step reads first, and
-//!    changes afterwards. A change before a read must be one that the second run does not apply twice.
-//! 3. If a step has changed something and then needs further rows, it leaves the rest as [moves]. All moves end before the
-//!    next step begins, so each step finds every job in a row, and sees the true size of the commit.
+//! 2. A [step] reads first, and changes afterwards. Its read phase cannot change anything, and its change phase cannot read.
+//! 3. If a change needs further rows, the step leaves the rest as [follow-ups](follow_up). All of those end before the next
+//!    step begins, so each step finds every job in a row, and sees the true size of the commit.
 //! 4. A commit is bounded: a batch is checked as a whole, and other loops ask [`QueueTxn::has_capacity`]. Only the [rebuild]
 //!    by an operator reads a whole queue.
 //! 5. The host may discard any commit. So the cached record and rows are used only if the next request brings the same
@@ -17,7 +16,7 @@
 //!
 //! # Invariants of a commit
 //!
-//! These hold as long as all rows can be decoded. The simulated worlds check them in `tests/audit.rs`.
+//! These are true as long as all rows can be decoded. The simulated worlds check them in `tests/audit.rs`.
 //!
 //! 1. Each job is in exactly one row. The record has the number of the jobs in each table, and the sum of their sizes.
 //!    `retries` counts the delayed jobs before its cursor that have failed.
@@ -38,6 +37,7 @@ mod clearing;
 mod declaration;
 mod early_cancels;
 mod erasure;
+mod follow_up;
 mod idle;
 mod indexing;
 mod lifecycle;
@@ -45,6 +45,7 @@ mod lookup;
 mod losses;
 mod moves;
 mod operation;
+mod passes;
 mod rebuild;
 mod removal;
 mod repair;
@@ -52,13 +53,15 @@ mod retention;
 mod sections;
 mod senders;
 mod standby;
+mod step;
 mod ticks;
 mod timer;
 mod txn;
 mod uniqueness;
 mod view;
+mod window;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 use std::time::Instant;
@@ -73,12 +76,14 @@ use crate::rows::{JOB_TABLES, decode, encode};
 use crate::wire::Request;
 use cache::KeyRowCache;
 use declaration::DeclarationTimes;
+use follow_up::FollowUp;
 use operation::QueueOperation;
 use standby::StandbyWorkers;
+use step::{Progress, StepRunner, StepStop};
 use timer::SilenceCounter;
-use txn::{QueueTxn, ReadyWindow, ReportAccess};
-use view::{MissingRows, QueueRowView, StepStop};
+use txn::{FinishedTxn, QueueTxn, ReportAccess, RequestFacts};
 pub(crate) use view::{QueueRows, TableRange};
+use window::ReadyWindow;
 
 pub(crate) struct Input {
     /// Time of the wall clock, in milliseconds since the Unix epoch.
@@ -179,7 +184,7 @@ enum OwnerPhase {
 }
 
 struct OpenQueueRequest {
-    txn: QueueTxn,
+    runner: StepRunner,
     stage: QueueStage,
     began_at: Instant,
     is_call: bool,
@@ -196,10 +201,11 @@ struct OpenQueueRequest {
 
 /// Stages of a transaction, in their order.
 enum QueueStage {
-    Load(Request),
+    Begin(Request),
     Run(QueueOperation),
     Reserve { reply: Bytes },
-    Flush { reply: Bytes },
+    Write { reply: Bytes },
+    Commit { reply: Bytes },
 }
 
 impl Machine for QueueOwner {
@@ -218,11 +224,11 @@ impl Machine for QueueOwner {
                 }
             }
             (Event::Page(page), OwnerPhase::Open(mut open)) => {
-                open.txn.rows.add_page(page);
+                open.runner.add_page(page);
                 self.advance(open, now)
             }
             (Event::Rows(rows), OwnerPhase::Open(mut open)) => {
-                open.txn.rows.add_rows(rows);
+                open.runner.add_rows(rows);
                 self.advance(open, now)
             }
             (Event::ReadFailed(error), _) => Err(error),
@@ -438,136 +444,144 @@ impl QueueOwner {
             self.cache = KeyRowCache::default();
         }
 
-        let mut txn = QueueTxn {
-            further_messages,
-            is_wide,
+        let facts = RequestFacts {
             check_access: Arc::clone(&self.check_access),
             name: queue,
             now_ms,
-            record,
-            window,
-            rows: QueueRowView::with_cache(mem::take(&mut self.cache)),
-            moves: VecDeque::new(),
-            actions: TurnActions::of_keeper(is_wide),
-            signals: TurnSignals::default(),
-            keeps_results: true,
-            results: txn::UnwrittenResults::default(),
-            unindexed: None,
-            needs_space: false,
-            report_count: 0,
-            reports_len: 0,
-            added_len: 0,
-            freed_len: 0,
             is_stored: state.is_some(),
             waiting_since_ms,
-            saves_space: is_store_full || is_over_quota,
+            is_store_full,
+            is_over_quota,
+            is_clearing: matches!(request, Request::Clear),
+            is_wide,
+            further_messages,
         };
+        let mut txn = QueueTxn::new(facts, record, window);
         if txn.record.index.version != txn.record.version {
             indexing::reset(&mut txn.record);
         }
         senders::check(&mut txn.record);
+        // The first step finds a complete window.
+        txn.flush();
 
         let open = OpenQueueRequest {
             began_at: now,
             is_call,
             state_before: state.unwrap_or_else(|| encode(&QueueRecord::default())),
             bytes_before: txn.record.bytes,
-            declares_queue: !txn.is_stored && matches!(request, Request::Declare(_)),
+            declares_queue: !txn.is_stored() && matches!(request, Request::Declare(_)),
             // Quotas refuse only calls, because the job in a message was stored before. So were the jobs that a rebuild counts.
             can_grow: is_call && !matches!(request, Request::Rebuild),
             parks: matches!(request, Request::WaitAs(_)),
             is_pull: matches!(request, Request::Pull(_)),
-            stage: QueueStage::Load(request),
-            txn,
+            stage: QueueStage::Begin(request),
+            runner: StepRunner::new(txn, mem::take(&mut self.cache)),
         };
         self.advance(open, now)
     }
 
     /// Runs a request until it has ended, or has to wait.
     fn advance(&mut self, mut open: OpenQueueRequest, now: Instant) -> Result<(), Error> {
-        self.output = match self.run_steps(&mut open, now) {
-            Ok(reply) => return self.commit(open, reply),
-            Err(StepStop::Failed(error)) => return Err(error),
-            Err(StepStop::Paused) => None,
-            Err(StepStop::Missing(MissingRows::Keys(keys))) => Some(Output::ReadRows(keys)),
-            Err(StepStop::Missing(MissingRows::Page(range))) => {
-                Some(Output::ReadPage { range, writes: open.txn.rows.writes().clone() })
+        self.output = loop {
+            match self.step(&mut open, now) {
+                Ok(Progress::Continue) => {}
+                Ok(Progress::Done(reply)) => return self.commit(open, reply),
+                Err(StepStop::Failed(error)) => return Err(error),
+                Err(StepStop::Unprepared(preparation)) => {
+                    operation::prepare(open.runner.change(), preparation);
+                }
+                Err(StepStop::Paused) => break None,
+                Err(StepStop::MissingRows(keys)) => break Some(Output::ReadRows(keys)),
+                Err(StepStop::MissingPage(range)) => {
+                    break Some(Output::ReadPage { range, writes: open.runner.writes().clone() });
+                }
             }
         };
         self.phase = OwnerPhase::Open(open);
         Ok(())
     }
 
-    /// Goes on with the step that has stopped, and returns the reply after the last step.
-    fn run_steps(&mut self, open: &mut OpenQueueRequest, now: Instant) -> Result<Bytes, StepStop> {
-        let txn = &mut open.txn;
-        loop {
-            moves::complete(txn)?;
+    /// Completes the follow-ups of the last step, and does the next one. The last step returns the reply.
+    fn step(
+        &mut self,
+        open: &mut OpenQueueRequest,
+        now: Instant,
+    ) -> Result<Progress<Bytes>, StepStop> {
+        let runner = &mut open.runner;
+        operation::complete_follow_ups(runner)?;
 
-            match &mut open.stage {
-                QueueStage::Load(request) => {
-                    txn.load()?;
-                    ticks::prefetch(txn, request)?;
-                    self.silence.count(txn, open.began_at);
-                    let rivals = match request {
-                        Request::Pull(pull) => Some(self.standby.note_pull(txn, pull, now)),
-                        _ => None,
-                    };
-                    self.standby.expire(txn, now);
-
-                    // The stage ends here, so nothing sees the placeholder.
-                    let request = mem::replace(request, Request::Empty);
-                    let mut operation = QueueOperation::begin(
-                        txn,
-                        request,
-                        open.is_call,
-                        &mut self.declared,
-                        open.began_at,
-                    )?;
-                    if let (QueueOperation::Pull(pull), Some(rivals)) = (&mut operation, rivals) {
-                        pull.rivals = rivals;
-                    }
-                    open.stage = QueueStage::Run(operation);
-                }
-                QueueStage::Run(operation) => {
-                    if let Some(reply) = operation.step(txn, now)? {
-                        open.stage = QueueStage::Reserve { reply };
-                    }
-                }
-                QueueStage::Reserve { reply } => {
-                    txn.flush()?;
-                    self.standby.note_work(&txn.record, now);
-
-                    // A reservation saves a commit only if it joins one that is needed anyway.
-                    if !open.is_pull && !txn.rows.writes().is_empty() {
-                        self.standby.reserve(txn, now);
-                    }
-                    txn.signals.raised.extend(self.standby.signals());
-                    open.stage = QueueStage::Flush { reply: mem::take(reply) };
-                }
-                QueueStage::Flush { reply } => {
-                    txn.flush()?;
-                    retention::write_results(txn);
-                    indexing::write(txn)?;
-                    return Ok(mem::take(reply));
+        match &mut open.stage {
+            QueueStage::Begin(request) => {
+                // The stage ends here, so nothing sees the placeholder.
+                let request = mem::replace(request, Request::Empty);
+                open.stage = QueueStage::Run(self.begin(open, request, now)?);
+            }
+            QueueStage::Run(operation) => {
+                if let Progress::Done(reply) = operation.step(runner, &mut self.declared, now)? {
+                    runner.change().flush();
+                    open.stage = QueueStage::Reserve { reply };
                 }
             }
+            QueueStage::Reserve { reply } => {
+                let txn = runner.change();
+                self.standby.note_work(&txn.record, now);
+
+                // A reservation saves a commit only if it joins one that is needed anyway.
+                if !open.is_pull && !txn.writes().is_empty() {
+                    self.standby.reserve(txn, now);
+                }
+                txn.signals.raised.extend(self.standby.signals());
+                txn.flush();
+                open.stage = QueueStage::Write { reply: mem::take(reply) };
+            }
+            QueueStage::Write { reply } => {
+                let txn = runner.change();
+                retention::write_results(txn);
+                txn.follow_up(FollowUp::WriteIndex);
+                open.stage = QueueStage::Commit { reply: mem::take(reply) };
+            }
+            QueueStage::Commit { reply } => return Ok(Progress::Done(mem::take(reply))),
         }
+        Ok(Progress::Continue)
+    }
+
+    /// Does the work with which each request begins, and returns its operation.
+    fn begin(
+        &mut self,
+        open: &mut OpenQueueRequest,
+        request: Request,
+        now: Instant,
+    ) -> Result<QueueOperation, Error> {
+        let txn = open.runner.change();
+        self.silence.count(txn, open.began_at);
+        let rivals = match &request {
+            Request::Pull(pull) => Some(self.standby.note_pull(txn, pull, now)),
+            _ => None,
+        };
+        self.standby.expire(txn, now);
+
+        let mut operation = QueueOperation::begin(txn, request, open.is_call, now)?;
+        if let (QueueOperation::Pull(pull), Some(rivals)) = (&mut operation, rivals) {
+            pull.rivals = rivals;
+        }
+        Ok(operation)
     }
 
     fn commit(&mut self, open: OpenQueueRequest, reply: Bytes) -> Result<(), Error> {
-        let mut txn = open.txn;
-        let wakes = txn.record.ready_since_ms.is_some() && txn.record.capacity(txn.now_ms) > 0;
+        let (mut txn, cache) = open.runner.finish();
+        let now_ms = txn.now_ms();
+        let wakes = txn.record.ready_since_ms.is_some() && txn.record.capacity(now_ms) > 0;
         timer::set_reminder(&mut txn, self.silence.time_to_next(open.began_at))?;
 
         // A queue without work keeps no rows in memory.
         if !txn.record.workers.is_empty() || wakes {
-            self.cache = mem::take(&mut txn.rows.cache);
-            self.cache.update(txn.rows.writes());
+            self.cache = cache;
+            self.cache.update(txn.writes());
         }
 
-        let QueueTxn { mut record, window, rows, actions, mut added_len, is_stored, .. } = txn;
-        let writes = rows.into_writes();
+        let is_stored = txn.is_stored();
+        let FinishedTxn { mut record, window, writes, actions, signals, tally } = txn.finish();
+        let mut added_len = tally.added_len;
         if !writes.is_empty() {
             record.version += 1;
             record.index.version = record.version;
@@ -588,11 +602,11 @@ impl QueueOwner {
             writes,
             actions,
             growth: if open.can_grow { growth } else { growth.min(0) },
-            freed_len: txn.freed_len,
-            needs_space: txn.needs_space,
+            freed_len: tally.freed_len,
+            needs_space: tally.needs_space,
             parks: open.parks,
             wakes,
-            signals: txn.signals,
+            signals,
         }));
         self.phase = OwnerPhase::Cached { state, record, window };
         Ok(())

@@ -9,7 +9,7 @@
 //! | `delayed/TIME-NUMBER`, `dead/NUMBER` | such jobs in a full store, where they share rows. The numbers are below those of jobs |
 //! | `result/TIME-JOB` | jobs with a [`KeptResult`], which expire at that time |
 //! | `index/NUMBER` | a page of the [index](crate::index) |
-//! | `key/KEY` | [`KeyTurns`] |
+//! | `key/KEY` | [`KeyRow`] |
 //! | `unique/KEY` | number of the waiting job with this key |
 //! | `once/KEY` | [`JobOnceRow`] |
 //! | `expiry/TIME-KEY` | the index of these times. The value is empty, or the [`JobDigest`] of the job |
@@ -38,7 +38,7 @@ pub(crate) const DEAD: &str = "dead/";
 pub(crate) const RESULT: &str = "result/";
 pub(crate) const INDEX: &str = "index/";
 pub(crate) const EXPIRY: &str = "expiry/";
-pub(crate) const TURNS: &str = "key/";
+pub(crate) const KEY: &str = "key/";
 pub(crate) const UNIQUE: &str = "unique/";
 pub(crate) const ONCE: &str = "once/";
 
@@ -192,7 +192,7 @@ encoded_as_tuple!(LastPull: worker, serial);
 
 /// Jobs of one key.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct KeyTurns {
+pub(crate) struct KeyRow {
     /// Number of those that are ready, running or delayed.
     pub(crate) active: usize,
     /// Range of the numbers of the blocked ones. An operator may have deleted some.
@@ -261,15 +261,15 @@ fn has_all_fields(value: &impl Serialize, stored: &[u8]) -> bool {
     wire::body_len(value).is_ok_and(|len| len == stored.len())
 }
 
-impl KeyTurns {
+impl KeyRow {
     pub(crate) fn decode(row: &str, value: &[u8]) -> Result<Self, Error> {
-        let mut turns: Self = decode(row, value)?;
-        turns.unknown = UnknownFields::of(&turns, value);
-        Ok(turns)
+        let mut key: Self = decode(row, value)?;
+        key.unknown = UnknownFields::of(&key, value);
+        Ok(key)
     }
 
     /// Returns the value of the row. A key without jobs has no row.
-    pub(crate) fn to_row(&self) -> Option<Bytes> {
+    pub(crate) fn to_value(&self) -> Option<Bytes> {
         (self.active > 0).then(|| self.unknown.encode_with(self))
     }
 }
@@ -379,8 +379,8 @@ pub(crate) fn blocked_number(row: &str) -> Option<u64> {
     u64::from_str_radix(row.rsplit('\t').next()?, 16).ok()
 }
 
-pub(crate) fn turns(key: &str) -> String {
-    format!("{TURNS}{key}")
+pub(crate) fn key_row(key: &str) -> String {
+    format!("{KEY}{key}")
 }
 
 pub(crate) fn unique(key: &str) -> String {

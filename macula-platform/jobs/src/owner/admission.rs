@@ -5,10 +5,11 @@ use std::mem;
 
 use macula_platform_entity::Error;
 
+use super::follow_up::SetAside;
 use super::lifecycle::admit;
-use super::txn::{JobMove, QueueRow, QueueTxn, ROW_KEY_LEN, lower_to};
-use super::uniqueness::{self, JobSharing};
-use super::view::{MissingRows, StepStop};
+use super::step::{Progress, QueueRow, QueueStep, StepStop, TxnReader};
+use super::txn::{QueueTxn, ROW_KEY_LEN, lower_to};
+use super::uniqueness::{self, EarlierJobChange, JobSharing};
 use super::{cancellation, early_cancels, lookup};
 use crate::batch::{JobBatchSize, request_rows};
 use crate::history::JobHistory;
@@ -26,7 +27,7 @@ const PREFETCHED: usize = 128;
 
 /// Batch of new jobs. Each step decides about one of them.
 pub(super) struct EnqueueOperation {
-    /// Rows of the keys of all jobs, until the first step has asked for them.
+    /// Rows of the keys of all jobs, which the first step reads together.
     key_rows: Vec<String>,
     undecided: VecDeque<NewJob>,
     /// Index of the first undecided job in the batch.
@@ -37,11 +38,32 @@ pub(super) struct EnqueueOperation {
     reply: EnqueueReply,
 }
 
+/// Findings about the next job of a batch.
+pub(super) struct AdmissionStep {
+    admission: JobAdmission,
+    /// Rows of the job's keys of `once` that stand for no job any more.
+    expired_rows: Vec<String>,
+}
+
+/// Result of a tick that is due.
+pub(super) enum TickOutcome {
+    /// The queue has the job of the tick, or a waiting job that stands for it.
+    Fired,
+    /// The queue is full.
+    Waits,
+}
+
 /// Decision about one job of a batch.
 enum JobAdmission {
     New,
+    /// The job has the key of `unique` of an earlier one, which this request cannot change. A further job does less harm than
+    /// one that is late, so the job is added without that key.
+    Unmerged,
     /// The job with this number has the same key of `once` or `unique`.
-    Duplicate(u64),
+    Duplicate {
+        earlier: u64,
+        change: Option<Box<EarlierJobChange>>,
+    },
     Refused(EnqueueRefusal),
     /// The job is a duplicate by `once`, and this commit has no space to take the earlier job from its entity.
     Postponed,
@@ -59,7 +81,7 @@ impl EnqueueOperation {
         let mut key_rows = Vec::new();
         for new in &jobs {
             new.check()?;
-            key_rows.extend(new.job.key.as_deref().map(rows::turns));
+            key_rows.extend(new.job.key.as_deref().map(rows::key_row));
             key_rows.extend(new.job.unique.as_deref().map(rows::unique));
             key_rows.extend(new.once_keys().map(rows::once));
         }
@@ -67,8 +89,8 @@ impl EnqueueOperation {
         // Only the last job may exceed the length.
         let len: usize = jobs.iter().rev().skip(1).map(|new| new.job.encoded_len()).sum();
         let size = jobs.iter().fold(JobBatchSize::default(), JobBatchSize::with_job);
-        if !size.rows_fit(&txn.name, txn.is_wide) || len >= BATCH_LEN {
-            let rows_max = request_rows(txn.is_wide);
+        if !size.rows_fit(txn.name(), txn.is_wide()) || len >= BATCH_LEN {
+            let rows_max = request_rows(txn.is_wide());
             return Err(Error::Invalid(format!(
                 "the batch has too many jobs: at most {rows_max} rows and {BATCH_LEN} bytes are allowed"
             )));
@@ -77,7 +99,7 @@ impl EnqueueOperation {
         let first_id = next_id(txn);
         for (new, id) in jobs.iter_mut().zip(first_id..) {
             // The clock is rounded down, and a delay must not end early.
-            new.begin_delay(txn.now_ms + 1);
+            new.begin_delay(txn.now_ms() + 1);
             if !has_caller && ENTITY_NUMBERS.contains(&new.job.id) {
                 new.job.arrival = id;
                 key_rows.extend(early_cancels::row_of(&txn.record, new.job.id));
@@ -85,7 +107,7 @@ impl EnqueueOperation {
                 new.job.id = id;
             }
             new.job.is_cancelled = false;
-            new.job.at_ms = new.job.due_ms.unwrap_or(txn.now_ms);
+            new.job.at_ms = new.job.due_ms.unwrap_or_else(|| txn.now_ms());
             new.job.failures = JobFailures::default();
             new.job.history = JobHistory::default();
             new.job.schedule = None;
@@ -101,61 +123,43 @@ impl EnqueueOperation {
         Ok(Self { key_rows, undecided: jobs.into(), index: 0, spare_len, has_caller, reply })
     }
 
-    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<EnqueueReply>, StepStop> {
-        txn.rows.prefetch(mem::take(&mut self.key_rows))?;
-        if self.index == 0 {
-            prefetch_digests(txn, &self.undecided)?;
-        }
-        if self.index.is_multiple_of(PREFETCHED) && !txn.record.senders.are_none() {
-            prefetch_earlier_jobs(txn, &self.undecided)?;
-        }
-
-        // The job stays in the list until its rows are read.
-        if let Some(new) = self.undecided.front_mut() {
-            let admission = admission(txn, new, &mut self.spare_len)?;
-            let new = mem::take(new);
-            self.apply(txn, new, admission)?;
-            self.undecided.pop_front();
-            self.index += 1;
-            return Ok(None);
-        }
-
-        // Nobody reads the reply to a message. After an error, the host delivers the message again.
-        if !self.has_caller
-            && let Some(refused) = self.reply.skipped.iter().find(|it| it.duplicate_of.is_none())
-        {
-            return Err(self.reply.error(&txn.name, refused.index).into());
-        }
-        Ok(Some(mem::take(&mut self.reply)))
-    }
-
     fn apply(
         &mut self,
         txn: &mut QueueTxn,
-        new: NewJob,
+        mut new: NewJob,
         admission: JobAdmission,
     ) -> Result<(), Error> {
+        if matches!(admission, JobAdmission::Unmerged) {
+            new.job.unique = None;
+        }
+
         let fits = fits(txn, &new.job, self.has_caller);
         match admission {
-            JobAdmission::Duplicate(earlier) => {
+            JobAdmission::Duplicate { earlier, change } => {
+                if let Some(change) = change {
+                    self.spare_len -= change.further_len;
+                    change.apply(txn);
+                }
                 self.reply
                     .skipped
                     .push(SkippedJob { index: self.index, duplicate_of: Some(earlier) });
             }
-            JobAdmission::New if fits => {
+            JobAdmission::New | JobAdmission::Unmerged if fits => {
                 txn.record.last_id = new.job.order();
                 txn.record.index.has_numbered = true;
                 remember(txn, &new);
                 admit(txn, new.job);
             }
-            JobAdmission::New => self.refuse(EnqueueRefusal::Full(txn.record.options.bytes_max)),
-            // A refused message would hold up all later ones. So the operator decides whether this job is a duplicate.
+            JobAdmission::New | JobAdmission::Unmerged => {
+                self.refuse(EnqueueRefusal::Full(txn.record.options.bytes_max));
+            }
+            // A refused message would delay all later ones. So the operator decides whether this job is a duplicate.
             JobAdmission::Refused(refusal) if fits && !self.has_caller => {
                 let mut job = JobEntry { unique: None, ..new.job };
-                job.note_error(&refusal.error(&txn.name).to_string());
+                job.note_error(&refusal.error(txn.name()).to_string());
                 txn.record.last_id = job.order();
                 txn.record.bytes += job.len() as u64;
-                txn.moves.push_back(JobMove::DeadLetter(job));
+                txn.follow_up(SetAside { job, delay_ms: None });
             }
             JobAdmission::Refused(refusal) => self.refuse(refusal),
             JobAdmission::Postponed => {
@@ -175,11 +179,55 @@ impl EnqueueOperation {
     }
 }
 
-/// Adds the job of a schedule, whose key of `unique` is free. Returns false if the queue is full.
-pub(super) fn add_tick(txn: &mut QueueTxn, mut job: JobEntry) -> bool {
+impl QueueStep for EnqueueOperation {
+    /// `None` after the last job.
+    type Read = Option<AdmissionStep>;
+    type Reply = EnqueueReply;
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<Self::Read, StepStop> {
+        let Some(new) = self.undecided.front() else { return Ok(None) };
+        if self.index == 0 {
+            txn.prefetch(self.key_rows.iter().cloned())?;
+            prefetch_digests(txn, &self.undecided)?;
+        }
+        if self.index.is_multiple_of(PREFETCHED) && !txn.record.senders.are_none() {
+            prefetch_earlier_jobs(txn, &self.undecided)?;
+        }
+
+        let mut expired_rows = Vec::new();
+        let admission = admission(txn, new, self.spare_len, &mut expired_rows)?;
+        Ok(Some(AdmissionStep { admission, expired_rows }))
+    }
+
+    fn change(
+        &mut self,
+        txn: &mut QueueTxn,
+        step: Self::Read,
+    ) -> Result<Progress<EnqueueReply>, Error> {
+        if let Some((new, step)) = self.undecided.pop_front().zip(step) {
+            for row in step.expired_rows {
+                txn.set_row(row, None);
+            }
+            self.apply(txn, new, step.admission)?;
+            self.index += 1;
+            return Ok(Progress::Continue);
+        }
+
+        // The reply to a message has no reader. After an error, the host delivers the message again.
+        if !self.has_caller
+            && let Some(refused) = self.reply.skipped.iter().find(|it| it.duplicate_of.is_none())
+        {
+            return Err(self.reply.error(txn.name(), refused.index));
+        }
+        Ok(Progress::Done(mem::take(&mut self.reply)))
+    }
+}
+
+/// Adds the job of a schedule, whose key of `unique` is free.
+pub(super) fn add_tick(txn: &mut QueueTxn, mut job: JobEntry) -> TickOutcome {
     job.id = id_by_clock(txn);
     if !fits(txn, &job, false) {
-        return false;
+        return TickOutcome::Waits;
     }
 
     txn.record.last_id = job.id;
@@ -187,7 +235,7 @@ pub(super) fn add_tick(txn: &mut QueueTxn, mut job: JobEntry) -> bool {
         txn.put(rows::unique(key), &job.id);
     }
     admit(txn, job);
-    true
+    TickOutcome::Fired
 }
 
 /// Returns the number of the next job. Numbers without gaps share the pages of the index.
@@ -198,7 +246,7 @@ fn next_id(txn: &QueueTxn) -> u64 {
 }
 
 fn id_by_clock(txn: &QueueTxn) -> u64 {
-    let now_us = txn.now_ms.saturating_mul(1_000);
+    let now_us = txn.now_ms().saturating_mul(1_000);
     now_us.max(txn.record.last_id + 1)
 }
 
@@ -210,18 +258,18 @@ fn fits(txn: &QueueTxn, job: &JobEntry, has_caller: bool) -> bool {
 }
 
 /// Reads the digests of the earlier jobs with the same keys of `once`, in one round trip.
-fn prefetch_digests(txn: &mut QueueTxn, jobs: &VecDeque<NewJob>) -> Result<(), MissingRows> {
+fn prefetch_digests(txn: &TxnReader<'_>, jobs: &VecDeque<NewJob>) -> Result<(), StepStop> {
     let mut expiry_rows = Vec::new();
     for key in jobs.iter().filter(|new| new.digest.is_some()).filter_map(|new| new.once.as_ref()) {
         if let QueueRow::Found(JobOnceRow { until_ms, .. }) = txn.get(&rows::once(key), decode)? {
             expiry_rows.push(rows::expiry(until_ms, key));
         }
     }
-    txn.rows.prefetch(expiry_rows)
+    txn.prefetch(expiry_rows)
 }
 
 /// Reads the jobs that have the keys of `once` of the next new ones, in two round trips.
-fn prefetch_earlier_jobs(txn: &mut QueueTxn, jobs: &VecDeque<NewJob>) -> Result<(), MissingRows> {
+fn prefetch_earlier_jobs(txn: &TxnReader<'_>, jobs: &VecDeque<NewJob>) -> Result<(), StepStop> {
     let mut earlier = Vec::new();
     for key in jobs.iter().take(PREFETCHED).flat_map(NewJob::once_keys) {
         if let QueueRow::Found(JobOnceRow { job, .. }) = txn.get(&rows::once(key), decode)? {
@@ -231,19 +279,20 @@ fn prefetch_earlier_jobs(txn: &mut QueueTxn, jobs: &VecDeque<NewJob>) -> Result<
     lookup::prefetch_jobs(txn, &earlier)
 }
 
-/// Compares a job with the stored keys against duplicates. Frees a key of `once` that stands for no job, and merges by `unique`.
+/// Compares a job with the stored keys against duplicates. Adds the rows of its expired keys of `once` to `expired_rows`.
 fn admission(
-    txn: &mut QueueTxn,
-    new: &mut NewJob,
-    spare_len: &mut usize,
+    txn: &TxnReader<'_>,
+    new: &NewJob,
+    spare_len: usize,
+    expired_rows: &mut Vec<String>,
 ) -> Result<JobAdmission, StepStop> {
-    if new.requires_queue && (!txn.is_stored || txn.record.is_removed()) {
+    if new.requires_queue && (!txn.is_stored() || txn.record.is_removed()) {
         return Ok(JobAdmission::Refused(EnqueueRefusal::NoQueue));
     }
 
     if early_cancels::is_marked(txn, new.job.id)? {
         // The size of a batch leaves no space for reports and results. After this error, its messages are tried one by one.
-        if txn.further_messages > 0 {
+        if txn.further_messages() > 0 {
             return Err(Error::Overloaded("a cancelled job needs its own commit".to_owned()).into());
         }
         return Ok(JobAdmission::Cancelled);
@@ -259,13 +308,12 @@ fn admission(
         };
 
         let expiry_row = rows::expiry(until_ms, key);
-        if until_ms > txn.now_ms
+        if until_ms > txn.now_ms()
             && let Some(admission) = repetition(txn, earlier, &expiry_row, new, spare_len)?
         {
             return Ok(admission);
         }
-        txn.rows.set(rows::once(key), None);
-        txn.rows.set(expiry_row, None);
+        expired_rows.extend([rows::once(key), expiry_row]);
     }
 
     let erasure = txn.record.erasures.of_entity(&new.job);
@@ -275,15 +323,12 @@ fn admission(
         QueueRow::Found(earlier) if erasure.is_some_and(|it| earlier <= it.last_id) => {
             JobAdmission::New
         }
-        QueueRow::Found(earlier) => {
-            if uniqueness::merge(txn, earlier, &new.job, spare_len)? {
-                JobAdmission::Duplicate(earlier)
-            } else {
-                // A further job does less harm than one that is late.
-                new.job.unique = None;
-                JobAdmission::New
+        QueueRow::Found(earlier) => match uniqueness::merge(txn, earlier, &new.job, spare_len)? {
+            JobSharing::Shared(change) => JobAdmission::Duplicate { earlier, change },
+            JobSharing::Erased | JobSharing::Unindexed | JobSharing::NoSpace => {
+                JobAdmission::Unmerged
             }
-        }
+        },
         QueueRow::Undecodable => JobAdmission::Refused(EnqueueRefusal::UndecodableKey),
         QueueRow::Absent => JobAdmission::New,
     })
@@ -291,24 +336,24 @@ fn admission(
 
 /// Decides about a job whose key of `once` is taken. Returns `None` if a deletion removes the earlier job, and so frees the key.
 fn repetition(
-    txn: &mut QueueTxn,
+    txn: &TxnReader<'_>,
     earlier: u64,
     expiry_row: &str,
     new: &NewJob,
-    spare_len: &mut usize,
+    spare_len: usize,
 ) -> Result<Option<JobAdmission>, StepStop> {
     if let Some(refusal) = conflict(txn, expiry_row, new.digest)? {
         return Ok(Some(JobAdmission::Refused(refusal)));
     }
 
     match uniqueness::share(txn, earlier, &new.job, spare_len)? {
-        JobSharing::Shared => Ok(Some(JobAdmission::Duplicate(earlier))),
+        JobSharing::Shared(change) => Ok(Some(JobAdmission::Duplicate { earlier, change })),
         JobSharing::Erased => Ok(None),
         JobSharing::NoSpace => Ok(Some(JobAdmission::Postponed)),
         // Producers and the host repeat the batch after this error.
         JobSharing::Unindexed => Err(Error::Unavailable(format!(
             "the queue {:?} still indexes its jobs, and has to find the earlier one with a key of `once`: try again later",
-            txn.name
+            txn.name()
         ))
         .into()),
     }
@@ -316,10 +361,10 @@ fn repetition(
 
 /// Compares a job with the one that had its key of `once`. Unless both have a digest, they count as equal.
 fn conflict(
-    txn: &mut QueueTxn,
+    txn: &TxnReader<'_>,
     expiry_row: &str,
     digest: Option<JobDigest>,
-) -> Result<Option<EnqueueRefusal>, MissingRows> {
+) -> Result<Option<EnqueueRefusal>, StepStop> {
     let Some(digest) = digest else { return Ok(None) };
     Ok(match txn.get(expiry_row, JobDigest::decode)? {
         QueueRow::Found(Some(earlier)) if !earlier.matches(digest) => {
@@ -350,15 +395,15 @@ fn remember(txn: &mut QueueTxn, new: &NewJob) {
 
 fn remember_once(txn: &mut QueueTxn, new: &NewJob, key: &str, ttl_ms: u64) {
     // Keys that expire in the same second share a commit.
-    let until_s = txn.now_ms.saturating_add(ttl_ms).div_ceil(1_000);
+    let until_s = txn.now_ms().saturating_add(ttl_ms).div_ceil(1_000);
     let until_ms = until_s.saturating_mul(1_000);
     txn.put(rows::once(key), &JobOnceRow { job: new.job.id, until_ms });
 
     // A row of `once` is a tuple, which takes no further field. So the digest is in the index of expiries.
     let expiry_row = rows::expiry(until_ms, key);
     lower_to(&mut txn.record.next_expiry, &expiry_row);
-    txn.rows.set(expiry_row, Some(new.digest.as_ref().map(encode).unwrap_or_default()));
+    txn.set_row(expiry_row, Some(new.digest.as_ref().map(encode).unwrap_or_default()));
 
     // Both rows outlast the job, so they count against the quota by themselves.
-    txn.added_len += 2 * (ROW_KEY_LEN + key.len());
+    txn.count_added(2 * (ROW_KEY_LEN + key.len()));
 }

@@ -5,7 +5,7 @@ use std::mem;
 use bytes::Bytes;
 
 use super::view::QueueRows;
-use crate::rows::{BLOCKED, TURNS};
+use crate::rows::{BLOCKED, KEY};
 
 /// Size from which the newer rows replace the older ones, in bytes. The cache has about twice this size at most.
 const GENERATION_LEN: usize = 1 << 20;
@@ -28,8 +28,8 @@ impl KeyRowCache {
     /// Follows the writes of a commit.
     pub(super) fn update(&mut self, writes: &QueueRows) {
         for (key, value) in writes {
-            let is_turns = key.starts_with(TURNS);
-            if !is_turns && !key.starts_with(BLOCKED) {
+            let is_key_row = key.starts_with(KEY);
+            if !is_key_row && !key.starts_with(BLOCKED) {
                 continue;
             }
 
@@ -39,7 +39,7 @@ impl KeyRowCache {
             }
 
             // The next job of a key asks for its absent row. Nothing asks for a job that is no longer blocked.
-            if is_turns || value.is_some() {
+            if is_key_row || value.is_some() {
                 self.newer_len += memory_len(key, value.as_ref());
                 self.newer.insert(key.clone(), value.clone());
             }

@@ -1,13 +1,13 @@
 //! Cancellation of jobs.
 //!
 //! A job that waits ends at once. A job that runs only gets a mark, and ends when its claim does: by a result, by its return, or
-//! with the lease. So the job keeps its key's turn and its share of the limits while its handler may run, and ends only once.
+//! with the lease. So the job stays active for its key and keeps its share of the limits while its handler may run, and ends only once.
 
 use macula_platform_entity::Error;
 
 use super::lookup::{LocatedJob, locate};
-use super::txn::QueueTxn;
-use super::view::StepStop;
+use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::txn::{FoundJob, QueueTxn};
 use super::{early_cancels, lifecycle};
 use crate::record::JobClaim;
 use crate::rows::{self, JobEntry};
@@ -16,18 +16,30 @@ use crate::status::JobState;
 /// Error in the report and the result of a cancelled job.
 const CANCELLED: &str = "the job was cancelled";
 
+/// Cancellation of one job. The reply is false if the job has ended before.
 pub(super) struct CancelOperation {
     pub(super) job: u64,
     pub(super) is_call: bool,
 }
 
-impl CancelOperation {
-    /// Returns false if the job has ended before.
-    pub(super) fn step(&self, txn: &mut QueueTxn) -> Result<bool, StepStop> {
+/// State in which a cancellation finds its job.
+pub(super) enum CancelledJob {
+    /// The job waits or runs.
+    Open(Box<FoundJob>),
+    /// The job may still be a message.
+    MayArrive,
+    Ended,
+}
+
+impl QueueStep for CancelOperation {
+    type Read = CancelledJob;
+    type Reply = bool;
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<CancelledJob, StepStop> {
         let found = match locate(txn, self.job) {
-            // A refused message would hold up all later ones, and a job in an undecodable row does not run.
+            // A refused message would delay all later ones, and a job in an undecodable row does not run.
             Err(StepStop::Failed(Error::Undecodable(error))) if !self.is_call => {
-                let job = rows::job_id(&txn.name, self.job);
+                let job = rows::job_id(txn.name(), self.job);
                 tracing::warn!(job, error, "dropped the cancellation of an undecodable job");
                 None
             }
@@ -35,42 +47,44 @@ impl CancelOperation {
         };
         let Some(LocatedJob { state, row, .. }) = found else {
             // A caller waits for the arrival of the job, which a message cannot do.
-            if !self.is_call {
-                early_cancels::mark(txn, self.job)?;
-            }
-            return Ok(false);
+            let needs_mark = !self.is_call && early_cancels::needs_mark(txn, self.job)?;
+            return Ok(if needs_mark { CancelledJob::MayArrive } else { CancelledJob::Ended });
         };
 
-        match state {
-            JobState::Dead | JobState::Done | JobState::Cancelled => return Ok(false),
-            JobState::Running => self.mark(txn, rows::number_of(&row)),
-            JobState::Ready | JobState::Delayed | JobState::Blocked => {
-                let Some(job) = txn.take(state, &row, |job| job.id == self.job)? else {
-                    return Ok(false);
-                };
-                lifecycle::cancel(txn, state, job, CANCELLED)?;
-            }
+        if matches!(state, JobState::Dead | JobState::Done | JobState::Cancelled) {
+            return Ok(CancelledJob::Ended);
         }
-        Ok(true)
+        let found = txn.find_job(&row, self.job)?;
+        Ok(found.map(Box::new).map_or(CancelledJob::Ended, CancelledJob::Open))
     }
 
-    fn mark(&self, txn: &mut QueueTxn, row: u64) {
-        if let Some(job) = txn.window.get(row, self.job) {
-            job.is_cancelled = true;
+    fn change(&mut self, txn: &mut QueueTxn, job: CancelledJob) -> Result<Progress<bool>, Error> {
+        let is_open = matches!(job, CancelledJob::Open(_));
+        match job {
+            CancelledJob::Open(found) if found.state() == JobState::Running => {
+                txn.edit(*found, |job| job.is_cancelled = true);
+                notify_workers(txn);
+            }
+            CancelledJob::Open(found) => {
+                let state = found.state();
+                let job = txn.take(*found);
+                lifecycle::cancel(txn, state, job, CANCELLED)?;
+            }
+            CancelledJob::MayArrive => early_cancels::mark(txn, self.job),
+            CancelledJob::Ended => {}
         }
-        txn.touch(row);
-        notify_workers(txn);
+        Ok(Progress::Done(is_open))
     }
 }
 
 /// Ends a new job whose cancellation has arrived before it.
 pub(super) fn end_on_arrival(txn: &mut QueueTxn, job: JobEntry) -> Result<(), Error> {
-    // The end frees the size that an admission would have counted. Like a blocked job, this one has no turn of its key.
+    // The end frees the size that an admission would have counted. Like a blocked job, this one is not active for its key.
     txn.record.bytes += job.len() as u64;
     lifecycle::cancel(txn, JobState::Blocked, job, CANCELLED)
 }
 
-/// Ends a [revoked](is_revoked) job whose claim has ended.
+/// Ends a [revoked](is_revoked) job whose claim has ended. A claim outlasts a row that was undecodable, and then has no job.
 pub(super) fn end_revoked(txn: &mut QueueTxn, claim: JobClaim) -> Result<(), Error> {
     let Some(job) = txn.take_ready(claim.row, claim.job) else { return Ok(()) };
     if txn.record.erasures.of(&job).is_some() {

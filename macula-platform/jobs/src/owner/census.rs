@@ -1,7 +1,9 @@
 //! Passes of the reminder that derive the [waits](crate::waits) from the rows. Each request reads one page of each.
 
+use macula_platform_entity::RowPage;
+
 use super::txn::QueueTxn;
-use super::view::MissingRows;
+use super::view::TableRange;
 use crate::rows::{self, BLOCKED, DELAYED, decode_jobs};
 use crate::status::JobState;
 use crate::waits::{BlockedWait, RetryCount};
@@ -22,7 +24,7 @@ pub(super) fn plan(txn: &mut QueueTxn) -> Option<u64> {
     }
 
     let search_ms = plan_search(txn);
-    if txn.record.retries.cursor.is_some() { Some(txn.now_ms) } else { search_ms }
+    if txn.record.retries.cursor.is_some() { Some(txn.now_ms()) } else { search_ms }
 }
 
 fn plan_search(txn: &mut QueueTxn) -> Option<u64> {
@@ -32,44 +34,52 @@ fn plan_search(txn: &mut QueueTxn) -> Option<u64> {
     }
 
     // The result is a time and no age, so it stays right until a row changes.
-    let is_outdated = txn.record.stalls.is_none() || !txn.rows.writes().is_empty();
+    let is_outdated = txn.record.stalls.is_none() || !txn.writes().is_empty();
+    let now_ms = txn.now_ms();
     let search = txn.record.stalls.get_or_insert_default();
     if is_outdated {
         // The planned time is the later one only if the clock was set back.
-        let latest_ms = txn.now_ms + delay_ms(search.pages);
+        let latest_ms = now_ms + delay_ms(search.pages);
         search.next_ms = Some(search.next_ms.map_or(latest_ms, |next_ms| next_ms.min(latest_ms)));
     }
-    if search.cursor.is_some() { Some(txn.now_ms) } else { search.next_ms }
+    if search.cursor.is_some() { Some(now_ms) } else { search.next_ms }
 }
 
 const fn delay_ms(pages: u64) -> u64 {
     SEARCH_DELAY_MS + pages * PAGE_DELAY_MS
 }
 
-/// Adds the next page of delayed rows to an incomplete count.
-pub(super) fn count_retries(txn: &mut QueueTxn) -> Result<(), MissingRows> {
-    let Some(from) = &txn.record.retries.cursor else { return Ok(()) };
-    let page = txn.rows.range(DELAYED, from, PAGE_ROWS)?;
+/// Returns the next delayed rows of an incomplete count.
+pub(super) fn retries_range(txn: &QueueTxn) -> Option<TableRange> {
+    let from = txn.record.retries.cursor.as_deref()?;
+    Some(TableRange::new(DELAYED, from, PAGE_ROWS))
+}
 
-    txn.record.retries.cursor = rows::after_page(&page);
+pub(super) fn count_retries(txn: &mut QueueTxn, page: &RowPage) {
+    txn.record.retries.cursor = rows::after_page(page);
     for (row, value) in &page.rows {
         for job in txn.decode(row, value, decode_jobs).unwrap_or_default() {
             txn.record.retries.add(row, &job, 1);
         }
     }
-    Ok(())
 }
 
-/// Reads the next page of blocked rows, if a search runs or is due.
-pub(super) fn search_stalls(txn: &mut QueueTxn) -> Result<(), MissingRows> {
-    let Some(search) = &mut txn.record.stalls else { return Ok(()) };
-    if search.cursor.is_none() && search.next_ms.is_some_and(|next_ms| next_ms <= txn.now_ms) {
-        search.cursor = Some(BLOCKED.to_owned());
+/// Returns the next blocked rows, if a search runs or is due.
+pub(super) fn stalls_range(txn: &QueueTxn) -> Option<TableRange> {
+    let search = txn.record.stalls.as_ref()?;
+    let is_due = search.next_ms.is_some_and(|next_ms| next_ms <= txn.now_ms());
+    let from = search.cursor.as_deref().or_else(|| is_due.then_some(BLOCKED))?;
+    Some(TableRange::new(BLOCKED, from, PAGE_ROWS))
+}
+
+pub(super) fn search_stalls(txn: &mut QueueTxn, page: &RowPage) {
+    let now_ms = txn.now_ms();
+    let search = txn.record.stalls.get_or_insert_default();
+    let begins = search.cursor.is_none();
+    if begins {
         search.next_ms = None;
         search.pages = 0;
     }
-    let Some(from) = &search.cursor else { return Ok(()) };
-    let page = txn.rows.range(BLOCKED, from, PAGE_ROWS)?;
 
     let mut found = search.found;
     let mut is_last_due = false;
@@ -77,14 +87,14 @@ pub(super) fn search_stalls(txn: &mut QueueTxn) -> Result<(), MissingRows> {
         for job in txn.decode(row, value, decode_jobs).unwrap_or_default() {
             let wait = BlockedWait { since_ms: job.due_ms.unwrap_or(job.at_ms), job: job.id };
             found = Some(found.map_or(wait, |longest| longest.min(wait)));
-            is_last_due = wait.since_ms <= txn.now_ms;
+            is_last_due = wait.since_ms <= now_ms;
         }
     }
 
     let search = txn.record.stalls.get_or_insert_default();
     search.pages += 1;
     search.found = found;
-    search.cursor = rows::after_page(&page).map(|next| match next.rsplit_once('\t') {
+    search.cursor = rows::after_page(page).map(|next| match next.rsplit_once('\t') {
         // A job that is due stands for those behind it. A line feed sorts after the tab in all rows of its key.
         Some((key, _)) if is_last_due => format!("{key}\n"),
         _ => next,
@@ -93,8 +103,7 @@ pub(super) fn search_stalls(txn: &mut QueueTxn) -> Result<(), MissingRows> {
         search.longest = search.found.take();
         // The delay after a change during this pass begins now.
         if search.next_ms.is_some() {
-            search.next_ms = Some(txn.now_ms + delay_ms(search.pages));
+            search.next_ms = Some(now_ms + delay_ms(search.pages));
         }
     }
-    Ok(())
 }

@@ -11,12 +11,14 @@ use macula_core::supervision::Backoff;
 use macula_platform_entity::Error;
 
 use super::cancellation::{end_revoked, is_revoked};
+use super::follow_up::SetAside;
 use super::lifecycle::{dead_letter, finish};
 use super::losses;
-use super::moves::prefetch_turns;
+use super::moves::prefetch_keys;
 use super::standby::PullRivals;
-use super::txn::{JobMove, NextJob, QueueTxn};
-use super::view::StepStop;
+use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::txn::QueueTxn;
+use super::window::NextJob;
 use crate::history::{JobHistoryEntry, JobHistoryKind};
 use crate::limits::{BATCH_LEN, LOSSES_MAX, ceil_ms};
 use crate::record::{JobClaim, WorkerEntry};
@@ -69,7 +71,7 @@ enum PullStage {
 impl PullOperation {
     /// Renews the lease of the worker, and takes back the claims that it has not named.
     pub(super) fn begin(txn: &mut QueueTxn, mut pull: JobPull) -> Result<Self, Error> {
-        check_lease(&txn.name, pull.lease_s)?;
+        check_lease(txn.name(), pull.lease_s)?;
         losses::note_pull(txn, pull.worker, pull.serial);
         let ended = pull.results.iter().map(|(claim, _)| claim);
         let named: BTreeSet<_> = pull.held.iter().chain(ended).copied().collect();
@@ -94,7 +96,7 @@ impl PullOperation {
         };
         let mut has_ready = txn.record.ready_since_ms.is_some();
         for returned in Vec::from_iter(worker.claims.iter().copied().filter(is_returned)) {
-            // The end of a cancelled job writes rows, and so takes its turn among the results.
+            // The end of a cancelled job writes rows, and so counts as one of the results.
             if txn.window.find(returned.row, returned.job).is_some_and(|job| job.is_cancelled) {
                 pull.results.push((returned, AttemptEnd::Lost));
                 continue;
@@ -116,47 +118,6 @@ impl PullOperation {
 
     fn new(pull: JobPull, closed: BTreeSet<JobClaim>, stage: PullStage) -> Self {
         Self { pull, closed, stage, rivals: PullRivals::default() }
-    }
-
-    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<PullReply>, StepStop> {
-        match &mut self.stage {
-            PullStage::Settle { index } => {
-                prefetch_results(txn, &self.pull, *index)?;
-                if let Some((claim, result)) = self.pull.results.get(*index) {
-                    *index += 1;
-                    // A result that does not fit keeps its claim, so the worker sends it again.
-                    if txn.has_capacity() && worker_of(txn, &self.pull).claims.remove(claim) {
-                        if matches!(result, AttemptEnd::Undecodable(_)) {
-                            txn.record.forget_start(self.pull.worker, *claim);
-                        }
-                        settle(txn, *claim, result, self.pull.node)?;
-                    }
-                } else {
-                    let open = &worker_of(txn, &self.pull).claims;
-                    self.closed.retain(|claim| !open.contains(claim));
-                    self.stage = PullStage::Choose;
-                }
-            }
-            PullStage::Choose => {
-                // The results may have unblocked jobs, which enter the window only when they get a row.
-                txn.flush()?;
-                self.stage = self.choose(txn);
-            }
-            PullStage::Claim { chosen, reply_len } => {
-                if *reply_len < BATCH_LEN
-                    && let Some(NextJob { row, job, overtaken }) = chosen.pop_front()
-                    && let claim = (JobClaim { row, job, serial: self.pull.serial })
-                    && let Some(job_len) = offer(txn, &mut self.pull, claim)?
-                {
-                    *reply_len += job_len;
-                    txn.record.overtaken = overtaken;
-                } else {
-                    self.stage = PullStage::Reply;
-                }
-            }
-            PullStage::Reply => return Ok(Some(self.reply(txn))),
-        }
-        Ok(None)
     }
 
     fn choose(&self, txn: &mut QueueTxn) -> PullStage {
@@ -183,9 +144,10 @@ impl PullOperation {
             txn.record.lost_workers.clear();
         }
 
+        let now_ms = txn.now_ms();
         let mut jobs = Vec::new();
         if let Some(worker) = txn.record.workers.get_mut(&self.pull.worker) {
-            worker.note_starts(txn.now_ms);
+            worker.note_starts(now_ms);
             for claim in worker.claims.iter().filter(|claim| claim.serial == self.pull.serial) {
                 if let Some(job) = txn.window.get(claim.row, claim.job) {
                     let keeps_output = txn.record.options.result_ttl_ms > 0;
@@ -207,28 +169,86 @@ impl PullOperation {
         // While ready jobs are kept for others, each wait of this worker would end at once.
         let leaves_jobs = jobs.len() < self.pull.slots
             && txn.window.unclaimed().next().is_some()
-            && txn.record.capacity(txn.now_ms) > 0;
+            && txn.record.capacity(txn.now_ms()) > 0;
         let pause = if leaves_jobs { self.rivals.pause() } else { None };
         PullReply { closed, jobs, pause_ms: pause.map(ceil_ms), revoked, ..PullReply::default() }
     }
 }
 
-/// Takes back one job of a worker whose lease has ended. Returns false if there is none.
-pub(super) fn recover_one(txn: &mut QueueTxn) -> Result<bool, Error> {
+impl QueueStep for PullOperation {
+    /// The follow-ups of the results find their rows, which the read phase only fetches together.
+    type Read = ();
+    type Reply = PullReply;
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<(), StepStop> {
+        match self.stage {
+            PullStage::Settle { index } => prefetch_results(txn, &self.pull, index),
+            PullStage::Choose | PullStage::Claim { .. } | PullStage::Reply => Ok(()),
+        }
+    }
+
+    fn change(&mut self, txn: &mut QueueTxn, (): ()) -> Result<Progress<PullReply>, Error> {
+        match &mut self.stage {
+            PullStage::Settle { index } => {
+                if let Some((claim, result)) = self.pull.results.get(*index) {
+                    *index += 1;
+                    // A result that does not fit keeps its claim, so the worker sends it again.
+                    if txn.has_capacity() && worker_of(txn, &self.pull).claims.remove(claim) {
+                        if matches!(result, AttemptEnd::Undecodable(_)) {
+                            txn.record.forget_start(self.pull.worker, *claim);
+                        }
+                        settle(txn, *claim, result, self.pull.node)?;
+                    }
+                } else {
+                    let open = &worker_of(txn, &self.pull).claims;
+                    self.closed.retain(|claim| !open.contains(claim));
+                    // The results may have unblocked jobs, which enter the window only when they get a row.
+                    txn.flush();
+                    self.stage = PullStage::Choose;
+                }
+            }
+            PullStage::Choose => self.stage = self.choose(txn),
+            PullStage::Claim { chosen, reply_len } => {
+                if *reply_len < BATCH_LEN
+                    && let Some(NextJob { row, job, overtaken }) = chosen.pop_front()
+                    && let claim = (JobClaim { row, job, serial: self.pull.serial })
+                    && let Some(job_len) = offer(txn, &mut self.pull, claim)?
+                {
+                    *reply_len += job_len;
+                    txn.record.overtaken = overtaken;
+                } else {
+                    self.stage = PullStage::Reply;
+                }
+            }
+            PullStage::Reply => return Ok(Progress::Done(self.reply(txn))),
+        }
+        Ok(Progress::Continue)
+    }
+}
+
+/// Result of the search for a job whose worker is lost.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Recovery {
+    Recovered,
+    NoneLeft,
+}
+
+/// Takes back one job of a worker whose lease has ended.
+pub(super) fn recover_one(txn: &mut QueueTxn) -> Result<Recovery, Error> {
     let mut lost = txn.record.workers.iter_mut().filter(|(_, worker)| worker.is_lost());
     let Some((id, worker)) = lost.find(|(_, worker)| !worker.claims.is_empty()) else {
-        return Ok(false);
+        return Ok(Recovery::NoneLeft);
     };
     let pull = LastPull { worker: *id, serial: worker.serial };
     let node = worker.node;
-    let Some(claim) = worker.claims.pop_first() else { return Ok(false) };
+    let Some(claim) = worker.claims.pop_first() else { return Ok(Recovery::NoneLeft) };
 
     if is_revoked(txn, claim) {
         end_revoked(txn, claim)?;
     } else {
         count_loss(txn, claim, pull, node)?;
     }
-    Ok(true)
+    Ok(Recovery::Recovered)
 }
 
 /// Counts a silent worker against its job.
@@ -238,25 +258,29 @@ fn count_loss(
     pull: LastPull,
     node: Option<NodeId>,
 ) -> Result<(), Error> {
+    let now_ms = txn.now_ms();
+    let saves_space = txn.saves_space();
     let Some(job) = txn.window.get(claim.row, claim.job) else { return Ok(()) };
     let attempt = job.attempts().saturating_add(1);
-    losses::review(&mut job.failures, &txn.record, txn.now_ms);
+    losses::review(&mut job.failures, &txn.record, now_ms);
     job.failures.losses += 1;
-    if !txn.saves_space {
-        job.history.push(JobHistoryEntry::new(txn.now_ms, JobHistoryKind::Lost, node, None));
+    if !saves_space {
+        job.history.push(JobHistoryEntry::new(now_ms, JobHistoryKind::Lost, node, None));
         job.failures.lost_by.push(pull);
-        job.failures.lost_ms = Some(txn.now_ms);
+        job.failures.lost_ms = Some(now_ms);
         // The field takes its space now, because the next claim may meet a full store.
         job.failures.attempts_min.get_or_insert(0);
         losses::note_lost(&mut txn.record, pull);
     }
+    let losses = job.failures.losses;
+    let is_suspect = job.is_suspect();
     tracing::warn!(
-        job = rows::job_id(&txn.name, job.id),
+        job = rows::job_id(txn.name(), claim.job),
         attempt,
         worker = pull.worker,
-        losses = job.failures.losses,
+        losses,
         losses_max = LOSSES_MAX,
-        is_suspect = job.is_suspect(),
+        is_suspect,
         "took back a job, because its worker was silent for a whole lease"
     );
 
@@ -265,12 +289,14 @@ fn count_loss(
 
 /// Counts an attempt that its worker has cancelled at the end of the lease.
 fn count_lapse(txn: &mut QueueTxn, claim: JobClaim, node: Option<NodeId>) -> Result<(), Error> {
+    let now_ms = txn.now_ms();
+    let saves_space = txn.saves_space();
     let Some(job) = txn.window.get(claim.row, claim.job) else { return Ok(()) };
-    losses::review(&mut job.failures, &txn.record, txn.now_ms);
+    losses::review(&mut job.failures, &txn.record, now_ms);
     losses::count_lapse(&mut job.failures);
-    if !txn.saves_space {
-        job.history.push(JobHistoryEntry::new(txn.now_ms, JobHistoryKind::Lost, node, None));
-        job.failures.lost_ms = Some(txn.now_ms);
+    if !saves_space {
+        job.history.push(JobHistoryEntry::new(now_ms, JobHistoryKind::Lost, node, None));
+        job.failures.lost_ms = Some(now_ms);
     }
 
     offer_again(txn, claim, losses::LAPSED)
@@ -291,16 +317,16 @@ fn offer_again(txn: &mut QueueTxn, claim: JobClaim, error: &str) -> Result<(), E
 }
 
 /// Reads the rows for the keys of the next jobs that have ended, if a group of results begins at this index.
-fn prefetch_results(txn: &mut QueueTxn, pull: &JobPull, index: usize) -> Result<(), StepStop> {
-    let count = if txn.is_wide { WIDE_PREFETCHED } else { PREFETCHED };
+fn prefetch_results(txn: &TxnReader<'_>, pull: &JobPull, index: usize) -> Result<(), StepStop> {
+    let count = if txn.is_wide() { WIDE_PREFETCHED } else { PREFETCHED };
     if !index.is_multiple_of(count) || !txn.has_capacity() {
         return Ok(());
     }
 
     let ended = pull.results.iter().skip(index).take(count);
-    let keys = ended.filter_map(|(claim, _)| txn.window.get(claim.row, claim.job)?.key.clone());
+    let keys = ended.filter_map(|(claim, _)| txn.window.find(claim.row, claim.job)?.key.as_deref());
     let keys: Vec<_> = keys.collect();
-    Ok(prefetch_turns(txn, &keys)?)
+    prefetch_keys(txn, &keys)
 }
 
 fn worker_of<'a>(txn: &'a mut QueueTxn, pull: &JobPull) -> &'a mut WorkerEntry {
@@ -323,6 +349,7 @@ fn offer(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Result<Opti
 fn hand_out(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<usize> {
     // Most claims change only the record, and so fit into a commit that takes no further row.
     let has_capacity = txn.has_capacity();
+    let now_ms = txn.now_ms();
     let job = txn.window.get(claim.row, claim.job)?;
     let needs_review = job.is_suspect() || !job.failures.lost_by.is_empty();
     let may_write_rows = job.unique.is_some() || needs_review;
@@ -331,7 +358,7 @@ fn hand_out(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<u
     }
 
     if needs_review {
-        losses::review(&mut job.failures, &txn.record, txn.now_ms);
+        losses::review(&mut job.failures, &txn.record, now_ms);
     }
 
     // A pull gets at most one suspect. The others are delayed, so that the jobs behind them can start.
@@ -350,9 +377,10 @@ fn hand_out(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<u
 
     // A job that has started may miss the change for which a later job is enqueued. So that one is no duplicate.
     if let Some(key) = job.unique.take() {
-        txn.rows.set(rows::unique(&key), None);
+        let row = rows::unique(&key);
         // The back-off of a tick must not hold up later ticks.
         job.freed = job.schedule.is_none().then(|| key.into());
+        txn.set_row(row, None);
         txn.touch(claim.row);
     }
 
@@ -360,7 +388,7 @@ fn hand_out(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<u
         txn.touch(claim.row);
     }
 
-    txn.record.note_start(txn.now_ms);
+    txn.record.note_start(txn.now_ms());
     worker_of(txn, pull).claims.insert(claim);
     Some(job_len)
 }
@@ -373,7 +401,7 @@ fn settle(
     node: Option<NodeId>,
 ) -> Result<(), Error> {
     // A late follower finds the output by the node, also after a cancellation. A full store has no space for that.
-    let keeps_node = txn.record.options.result_ttl_ms > 0 && !txn.saves_space;
+    let keeps_node = txn.record.options.result_ttl_ms > 0 && !txn.saves_space();
     let last_node = if keeps_node { node.map(Box::new) } else { None };
 
     if is_revoked(txn, claim) {
@@ -393,7 +421,7 @@ fn settle(
 
     // A process has survived a whole run of the handler. A snooze may come before the code that crashes, and has no limit.
     if matches!(result, AttemptEnd::Failed(_) | AttemptEnd::GivenUp(_)) {
-        losses::review(&mut job.failures, &txn.record, txn.now_ms);
+        losses::review(&mut job.failures, &txn.record, txn.now_ms());
         losses::void_all(&mut job.failures);
     }
 
@@ -423,7 +451,7 @@ fn settle(
         AttemptEnd::Undecodable(error) => {
             job.note_error(error);
             job.failures.undecoded += 1;
-            txn.record.undecodable = Some((txn.now_ms, job.failures.last_error.clone()));
+            txn.record.undecodable = Some((txn.now_ms(), job.failures.last_error.clone()));
             retry(txn, job.failures.undecoded, UNDECODED_MAX, UNDECODED_BACKOFF, job)
         }
     }
@@ -436,8 +464,8 @@ fn note_failure(txn: &QueueTxn, job: &mut JobEntry, result: &AttemptEnd, node: O
         AttemptEnd::Undecodable(error) => (JobHistoryKind::Undecodable, error),
         AttemptEnd::Done(_) | AttemptEnd::Snoozed(_) | AttemptEnd::Lost => return,
     };
-    if !txn.saves_space {
-        job.history.push(JobHistoryEntry::new(txn.now_ms, kind, node, Some(error)));
+    if !txn.saves_space() {
+        job.history.push(JobHistoryEntry::new(txn.now_ms(), kind, node, Some(error)));
     }
 }
 
@@ -457,10 +485,10 @@ fn retry(
 }
 
 fn back_off(txn: &mut QueueTxn, job: JobEntry, backoff: Backoff, failures: u32) {
-    let wait = backoff.delay(failures, &mut SeededRng::from_seed(job.id ^ txn.now_ms));
+    let wait = backoff.delay(failures, &mut SeededRng::from_seed(job.id ^ txn.now_ms()));
     delay(txn, job, ceil_ms(wait));
 }
 
 fn delay(txn: &mut QueueTxn, job: JobEntry, delay_ms: u64) {
-    txn.moves.push_back(JobMove::Delay { job, delay_ms: delay_ms.max(DELAY_MIN_MS) });
+    txn.follow_up(SetAside { job, delay_ms: Some(delay_ms.max(DELAY_MIN_MS)) });
 }

@@ -1,18 +1,20 @@
 //! Options and schedules, as nodes declare them.
 //!
 //! Each node repeats its declaration, and the first one after a tick fires it. So a schedule ends with its last node, and no
-//! node removes that of another. Of two values, the one that has started last holds, as long as a node repeats it.
+//! node removes that of another. Of two values, the one that has started last counts, as long as a node repeats it.
 //! An option gives way only to another value for that option, so it outlasts its nodes.
 //!
 //! A node [rests](crate::rest) between ticks while all nodes agree. Before a value gives way, its count changes the record. That
 //! change ends the rest of the nodes that still have the value, so they repeat it in time.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::time::{Duration, Instant};
 
 use macula_platform_entity::Error;
 
-use super::ticks::{TickRules, advance_schedule};
+use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::ticks::{self, TickKeys, TickRules, advance_schedule};
 use super::txn::QueueTxn;
 use crate::limits::{SCHEDULES_MAX, ceil_ms};
 use crate::options::QueueOption;
@@ -54,16 +56,43 @@ pub(super) struct DeclarationTimes {
     contested_at: Option<Instant>,
 }
 
+/// Declaration of one node. The reply is the time until the next tick of its schedules, in milliseconds.
+pub(super) struct DeclareStep<'a> {
+    pub(super) times: &'a mut DeclarationTimes,
+    pub(super) declared: &'a mut QueueDeclaration,
+    pub(super) now: Instant,
+}
+
+/// Fate of a stored value that a declaration lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StoredValueFate {
+    Stays,
+    GivesWay,
+}
+
+impl QueueStep for DeclareStep<'_> {
+    type Read = TickKeys;
+    type Reply = u64;
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<TickKeys, StepStop> {
+        ticks::read_keys(txn, self.declared)
+    }
+
+    fn change(&mut self, txn: &mut QueueTxn, keys: TickKeys) -> Result<Progress<u64>, Error> {
+        self.times.declare(txn, mem::take(self.declared), &keys, self.now).map(Progress::Done)
+    }
+}
+
 impl DeclarationTimes {
-    /// Returns the time until the next tick of the declared schedules, in milliseconds.
-    pub(super) fn declare(
+    fn declare(
         &mut self,
         txn: &mut QueueTxn,
         declared: QueueDeclaration,
+        tick_keys: &TickKeys,
         now: Instant,
     ) -> Result<u64, Error> {
-        declared.check(&txn.name)?;
-        if txn.is_stored && !declared.is_start && !matches_record(&txn.record, &declared) {
+        declared.check(txn.name())?;
+        if txn.is_stored() && !declared.is_start && !matches_record(&txn.record, &declared) {
             self.contested_at = Some(now);
         }
 
@@ -75,7 +104,7 @@ impl DeclarationTimes {
         self.declare_options(txn, &declared, now);
 
         let QueueDeclaration { is_start, schedules, unmerged, .. } = declared;
-        let now_ms = txn.now_ms;
+        let now_ms = txn.now_ms();
         // No node has fired a schedule while its times were giving way.
         let since_ms = if is_start { now_ms } else { now_ms.saturating_sub(GIVE_WAY_MS) };
         let mut all: BTreeMap<_, _> =
@@ -88,14 +117,19 @@ impl DeclarationTimes {
             if stored.is_some_and(|stored| stored.cron != declared.cron) {
                 // If the stored tick waits for space, nothing below evaluates the new expression. So it is checked here.
                 declared.cron.next_ms(now_ms)?;
-                let replaces_stored = is_start || self.count_unconfirmed(txn, &declared.name);
+                let replaces_stored = is_start
+                    || self.count_unconfirmed(txn, &declared.name) == StoredValueFate::GivesWay;
                 if !replaces_stored {
                     continue;
                 }
             }
             self.confirmed.insert(declared.name.clone(), now);
 
-            let rules = TickRules { merges: !unmerged.contains(&declared.name), since_ms };
+            let rules = TickRules {
+                key: tick_keys.get(&declared.name),
+                merges: !unmerged.contains(&declared.name),
+                since_ms,
+            };
             let schedule = advance_schedule(txn, declared, stored, rules)?;
             let waits_for_space = schedule.next_ms <= now_ms;
             let delay_ms = if waits_for_space { FULL_DELAY_MS } else { schedule.next_ms - now_ms };
@@ -135,14 +169,14 @@ impl DeclarationTimes {
             let key = option_key(option);
             let differs = !option.is_equal(&txn.record.options, values);
             let is_contested = differs && !declared.is_start && option.is_set(&txn.record);
-            if is_contested && !self.count_unconfirmed(txn, &key) {
+            if is_contested && self.count_unconfirmed(txn, &key) == StoredValueFate::Stays {
                 continue;
             }
             self.confirmed.insert(key, now);
 
-            if differs && txn.is_stored {
+            if differs && txn.is_stored() {
                 tracing::info!(
-                    queue = txn.name,
+                    queue = txn.name(),
                     option = option.name,
                     from = (option.show)(&txn.record.options),
                     to = (option.show)(values),
@@ -153,13 +187,13 @@ impl DeclarationTimes {
             (option.copy)(&mut txn.record.options, values);
 
             // A worker takes no job before its declaration is stored, so a source must not need space in a full store.
-            let sources = &mut txn.record.option_sources;
             if differs {
-                sources.remove(option.name);
+                txn.record.option_sources.remove(option.name);
             }
-            if !txn.saves_space && !sources.contains_key(option.name) {
-                let source = QueueOptionSource { node: declared.node.clone(), set_ms: txn.now_ms };
-                sources.insert(option.name.to_owned(), source);
+            if !txn.saves_space() && !txn.record.option_sources.contains_key(option.name) {
+                let source =
+                    QueueOptionSource { node: declared.node.clone(), set_ms: txn.now_ms() };
+                txn.record.option_sources.insert(option.name.to_owned(), source);
             }
         }
     }
@@ -184,8 +218,8 @@ impl DeclarationTimes {
         }
 
         all.retain(|name, schedule| {
-            let is_recent = txn.now_ms < schedule.next_ms + UNUSED_TTL_MS;
-            is_recent || !self.count_unconfirmed(txn, name)
+            let is_recent = txn.now_ms() < schedule.next_ms + UNUSED_TTL_MS;
+            is_recent || self.count_unconfirmed(txn, name) == StoredValueFate::Stays
         });
 
         let is_stored = |name: &str| name.starts_with(OPTION_PREFIX) || all.contains_key(name);
@@ -196,19 +230,24 @@ impl DeclarationTimes {
         Ok(())
     }
 
-    /// Counts the time for which no node has repeated a value. Returns true if the value gives way.
+    /// Counts the time for which no node has repeated a value.
     ///
     /// The count is in the record, so it outlasts an activation. A time without an owner counts as one interval.
-    fn count_unconfirmed(&self, txn: &mut QueueTxn, name: &str) -> bool {
+    fn count_unconfirmed(&self, txn: &mut QueueTxn, name: &str) -> StoredValueFate {
         if self.confirmed.contains_key(name) {
-            return false;
+            return StoredValueFate::Stays;
         }
 
-        let first = UnconfirmedTime { sum_ms: 0, counted_ms: txn.now_ms };
+        let now_ms = txn.now_ms();
+        let first = UnconfirmedTime { sum_ms: 0, counted_ms: now_ms };
         let time = txn.record.unconfirmed.entry(name.into()).or_insert(first);
-        time.sum_ms += txn.now_ms.saturating_sub(time.counted_ms).min(ceil_ms(DECLARE_INTERVAL));
-        time.counted_ms = txn.now_ms;
-        time.sum_ms >= UNCONFIRMED_MAX_MS
+        time.sum_ms += now_ms.saturating_sub(time.counted_ms).min(ceil_ms(DECLARE_INTERVAL));
+        time.counted_ms = now_ms;
+        if time.sum_ms < UNCONFIRMED_MAX_MS {
+            StoredValueFate::Stays
+        } else {
+            StoredValueFate::GivesWay
+        }
     }
 }
 
@@ -218,7 +257,7 @@ pub(super) fn unset_option(txn: &mut QueueTxn, name: &str) -> Result<(), Error> 
     option.reset(&mut txn.record.options);
     txn.record.option_sources.remove(name);
     txn.record.unconfirmed.remove(&option_key(option));
-    tracing::info!(queue = txn.name, option = name, "unset an option of a queue");
+    tracing::info!(queue = txn.name(), option = name, "unset an option of a queue");
     Ok(())
 }
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::clock::millis;
 
+use super::step::{StepStop, TxnReader};
 use super::txn::{QueueTxn, lower_to};
-use super::view::MissingRows;
 use crate::record::QueueRecord;
 use crate::rows::{self, ENTITY_NUMBERS, JobOnceRow};
 
@@ -37,19 +37,16 @@ pub(super) fn row_of(record: &QueueRecord, job: u64) -> Option<String> {
     may_be_marked.then(|| rows::once(&format!("{KEY_PREFIX}{job}")))
 }
 
-pub(super) fn is_marked(txn: &QueueTxn, job: u64) -> Result<bool, MissingRows> {
+pub(super) fn is_marked(txn: &TxnReader<'_>, job: u64) -> Result<bool, StepStop> {
     let Some(row) = row_of(&txn.record, job) else { return Ok(false) };
-    Ok(txn.rows.get(&row)?.is_some())
+    Ok(txn.value(&row)?.is_some())
 }
 
-/// Marks a job that a cancellation has not found, if the job may still arrive.
-pub(super) fn mark(txn: &mut QueueTxn, job: u64) -> Result<(), MissingRows> {
+/// Returns true if a job that a cancellation has not found may still arrive, and has no mark yet.
+pub(super) fn needs_mark(txn: &TxnReader<'_>, job: u64) -> Result<bool, StepStop> {
     // The job may be the one that creates its queue, but a mistaken id must create none.
-    let may_arrive = txn.is_stored || txn.waiting_since_ms.is_some();
-    if may_arrive && ENTITY_NUMBERS.contains(&job) && !is_marked(txn, job)? {
-        write(txn, job);
-    }
-    Ok(())
+    let may_arrive = txn.is_stored() || txn.waiting_since_ms().is_some();
+    Ok(may_arrive && ENTITY_NUMBERS.contains(&job) && !is_marked(txn, job)?)
 }
 
 /// Writes an expired mark again if its job may be among the waiting messages, as it can be in a full queue.
@@ -57,20 +54,20 @@ pub(super) fn renew(txn: &mut QueueTxn, expiry_row: &str) {
     let job = expiry_row.split_once(KEY_PREFIX).and_then(|(_, job)| job.parse().ok());
     let sent_by_ms = rows::number_of(expiry_row).saturating_sub(millis(CLOCK_MARGIN));
     if let Some(job) = job
-        && txn.waiting_since_ms.is_some_and(|since_ms| since_ms <= sent_by_ms)
+        && txn.waiting_since_ms().is_some_and(|since_ms| since_ms <= sent_by_ms)
     {
-        write(txn, job);
+        mark(txn, job);
     }
 }
 
-fn write(txn: &mut QueueTxn, job: u64) {
+pub(super) fn mark(txn: &mut QueueTxn, job: u64) {
     // Marks that expire in the same second share a commit.
-    let until_ms = (txn.now_ms + millis(MARK_TTL)).next_multiple_of(1_000);
+    let until_ms = (txn.now_ms() + millis(MARK_TTL)).next_multiple_of(1_000);
     let key = format!("{KEY_PREFIX}{job}");
     txn.put(rows::once(&key), &JobOnceRow { job, until_ms });
 
     let expiry_row = rows::expiry(until_ms, &key);
     lower_to(&mut txn.record.next_expiry, &expiry_row);
-    txn.rows.set(expiry_row, Some(Bytes::new()));
+    txn.set_row(expiry_row, Some(Bytes::new()));
     txn.record.marks_until_ms = txn.record.marks_until_ms.max(until_ms);
 }

@@ -10,14 +10,16 @@
 use std::collections::VecDeque;
 
 use macula_platform_entity::{
-    ERASURE_RECEIPT, EntityAddress, EntityMessage, ErasureReceipt, Error, InboxOrigin, check_name,
+    ERASURE_RECEIPT, EntityAddress, EntityMessage, ErasureReceipt, Error, InboxOrigin, RowPage,
+    check_name,
 };
 
 use super::cancellation::notify_workers;
 use super::lifecycle::discard;
-use super::retention::erase_results;
-use super::txn::QueueTxn;
-use super::view::{MissingRows, QueueRows, StepStop};
+use super::retention::{erase_results, erased_range};
+use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::txn::{FoundJob, QueueTxn};
+use super::view::TableRange;
 use crate::record::{ErasedEntities, ErasurePhase, JobErasures, PrefixErasure, SenderErasure};
 use crate::rows::{self, decode_jobs, encode};
 use crate::status::{JobPosition, JobState};
@@ -53,6 +55,22 @@ pub(super) struct ErasureOperation {
     pages: usize,
 }
 
+/// Next step of a pass.
+pub(super) enum ErasureStep {
+    /// Removes the first job that a page has shown; `None` if that job has moved since.
+    Remove(Option<Box<FoundJob>>),
+    /// Removes the erased results of a page.
+    EraseResults(RowPage),
+    /// Looks for erased jobs in a page. The pass goes on at `next` once the page has none.
+    Search { state: JobState, page: RowPage, next: Option<String> },
+    /// Passes an empty table, and goes on at this cursor.
+    Skip(Option<String>),
+    /// Confirms a deletion of the last pass, or begins the next pass.
+    Conclude,
+    /// Leaves the rest to a later request, if anything is left.
+    Stop,
+}
+
 impl ErasureOperation {
     /// Erases all jobs that an entity has sent so far.
     pub(super) fn begin(txn: &mut QueueTxn, origin: InboxOrigin) -> Result<Self, Error> {
@@ -60,7 +78,7 @@ impl ErasureOperation {
         if senders.len() >= ERASURES_MAX {
             return Err(Error::Overloaded(format!(
                 "the queue {:?} first removes the jobs of {ERASURES_MAX} other deleted entities",
-                txn.name
+                txn.name()
             )));
         }
 
@@ -74,13 +92,43 @@ impl ErasureOperation {
         Ok(Self { origin: Some(origin), ..Self::default() })
     }
 
-    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<()>, StepStop> {
+    /// Notes the erased jobs of a page, and passes the page if it has none. The work ends if the pass waits for a worker.
+    fn search(
+        &mut self,
+        txn: &mut QueueTxn,
+        state: JobState,
+        page: &RowPage,
+        next: Option<String>,
+    ) -> Progress<()> {
+        self.pages += 1;
+        let mut has_running = false;
+        for (key, value) in &page.rows {
+            for job in txn.decode(key, value, decode_jobs).unwrap_or_default() {
+                let Some(erasure) = txn.record.erasures.of(&job) else { continue };
+                if state == JobState::Ready && txn.window.is_claimed(rows::number_of(key), job.id) {
+                    has_running |= erasure.phase == ErasurePhase::InPass;
+                } else {
+                    self.found.push_back(JobPosition { row: key.clone(), job: job.id });
+                }
+            }
+        }
+        if !self.found.is_empty() {
+            return Progress::Continue;
+        }
+
+        // A job keeps its claim until its attempt has ended, so that the next job of its key does not run beside it.
+        if has_running {
+            txn.record.erasures.waits_for_worker = true;
+            return Progress::Done(());
+        }
+        txn.record.erasures.cursor = next;
+        Progress::Continue
+    }
+
+    /// Ends the work of this request.
+    fn stop(&mut self, txn: &mut QueueTxn) -> Result<Progress<()>, Error> {
         if txn.record.erasures.is_empty() {
             txn.record.erasures = JobErasures::default();
-            return Ok(Some(()));
-        }
-        if txn.has_capacity() && self.advance(txn)? {
-            return Ok(None);
         }
 
         // The entity drops all reports until its first receipt, so that cannot wait for the end of the pass.
@@ -89,99 +137,103 @@ impl ErasureOperation {
         {
             send_receipt(txn, sender, ErasureReceipt { stamp, is_complete: false })?;
         }
-        Ok(Some(()))
-    }
-
-    /// Removes a job, reads a page, confirms a deletion or begins a pass. Returns false if the rest has to wait.
-    fn advance(&mut self, txn: &mut QueueTxn) -> Result<bool, StepStop> {
-        txn.record.erasures.waits_for_worker = false;
-        if let Some(position) = self.found.front() {
-            if let Some(state) = rows::state_of(&position.row)
-                && let Some(job) = txn.take(state, &position.row, |job| job.id == position.job)?
-            {
-                discard(txn, state, job);
-            }
-            self.found.pop_front();
-            return Ok(true);
-        }
-
-        if let Some(cursor) = txn.record.erasures.cursor.clone() {
-            return Ok(self.pages < PAGES_MAX && self.search(txn, &cursor)?);
-        }
-
-        // No pass runs, so the deletions of the last one are complete.
-        let erasures = &mut txn.record.erasures;
-        erasures.prefixes.retain(|it| it.erasure.phase != ErasurePhase::InPass);
-        let complete =
-            erasures.senders.extract_if(.., |_, it| it.phase == ErasurePhase::InPass).next();
-        if let Some((sender, SenderErasure { stamp, .. })) = complete {
-            send_receipt(txn, sender, ErasureReceipt { stamp, is_complete: true })?;
-        } else {
-            erasures.senders.values_mut().for_each(|it| it.phase = ErasurePhase::InPass);
-            for prefix in &mut erasures.prefixes {
-                prefix.erasure.phase = ErasurePhase::InPass;
-            }
-            erasures.cursor = Some(rows::RESULT.to_owned());
-        }
-        Ok(true)
-    }
-
-    /// Reads the page at the cursor, and passes it if it has no erased job. Returns false if the pass waits for a worker.
-    fn search(&mut self, txn: &mut QueueTxn, cursor: &str) -> Result<bool, MissingRows> {
-        if cursor.starts_with(rows::RESULT) {
-            let next = erase_results(txn, cursor)?;
-            self.pages += usize::from(next.is_some());
-            txn.record.erasures.cursor = next.or_else(|| Some(rows::DEAD.to_owned()));
-            return Ok(true);
-        }
-
-        let mut tables = PASS_TABLES.into_iter().skip_while(|(_, it)| !cursor.starts_with(*it));
-        let current = tables.next().filter(|(state, _)| txn.record.count_of(*state) > 0);
-        let next_table = tables.next().map(|(_, table)| table.to_owned());
-        let Some((state, table)) = current else {
-            txn.record.erasures.cursor = next_table;
-            return Ok(true);
-        };
-
-        // The page has to show the ready jobs that this request has added or removed.
-        txn.flush()?;
-        let page = txn.rows.range(table, cursor, PAGE_ROWS)?;
-        self.pages += 1;
-        let next = rows::after_page(&page).or(next_table);
-
-        let mut has_running = false;
-        let mut found_rows = QueueRows::new();
-        for (key, value) in page.rows {
-            for job in txn.decode(&key, &value, decode_jobs).unwrap_or_default() {
-                let Some(erasure) = txn.record.erasures.of(&job) else { continue };
-                let is_running = state == JobState::Ready
-                    && txn
-                        .window
-                        .get(rows::number_of(&key), job.id)
-                        .is_some_and(|it| it.is_claimed);
-                if is_running {
-                    has_running |= erasure.phase == ErasurePhase::InPass;
-                } else {
-                    self.found.push_back(JobPosition { row: key.clone(), job: job.id });
-                    found_rows.insert(key.clone(), Some(value.clone()));
-                }
-            }
-        }
-        txn.rows.add_rows(found_rows);
-        if !self.found.is_empty() {
-            return Ok(true);
-        }
-
-        // A job keeps its claim until its attempt has ended, so that the next job of its key does not run beside it.
-        txn.record.erasures.waits_for_worker = has_running;
-        if !has_running {
-            txn.record.erasures.cursor = next;
-        }
-        Ok(!has_running)
+        Ok(Progress::Done(()))
     }
 }
 
-/// Erases all jobs that some entities have sent so far. The timer runs the pass. Returns false if the record has no space.
+impl QueueStep for ErasureOperation {
+    type Read = ErasureStep;
+    type Reply = ();
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<ErasureStep, StepStop> {
+        if txn.record.erasures.is_empty() || !txn.has_capacity() {
+            return Ok(ErasureStep::Stop);
+        }
+
+        if let Some(position) = self.found.front() {
+            txn.prefetch(self.found.iter().take(PAGE_ROWS).map(|it| it.row.clone()))?;
+            let found = txn.find_job(&position.row, position.job)?;
+            return Ok(ErasureStep::Remove(found.map(Box::new)));
+        }
+
+        match &txn.record.erasures.cursor {
+            None => Ok(ErasureStep::Conclude),
+            Some(_) if self.pages >= PAGES_MAX => Ok(ErasureStep::Stop),
+            Some(cursor) => read_page(txn, cursor),
+        }
+    }
+
+    fn change(&mut self, txn: &mut QueueTxn, step: ErasureStep) -> Result<Progress<()>, Error> {
+        txn.record.erasures.waits_for_worker = false;
+        match step {
+            ErasureStep::Remove(found) => {
+                self.found.pop_front();
+                if let Some(found) = found {
+                    let state = found.state();
+                    let job = txn.take(*found);
+                    discard(txn, state, job);
+                }
+            }
+            ErasureStep::EraseResults(page) => {
+                let next = erase_results(txn, &page);
+                self.pages += usize::from(next.is_some());
+                txn.record.erasures.cursor = next.or_else(|| Some(rows::DEAD.to_owned()));
+            }
+            ErasureStep::Search { state, page, next } => {
+                if matches!(self.search(txn, state, &page, next), Progress::Done(())) {
+                    return self.stop(txn);
+                }
+            }
+            ErasureStep::Skip(next) => txn.record.erasures.cursor = next,
+            ErasureStep::Conclude => conclude(txn)?,
+            ErasureStep::Stop => return self.stop(txn),
+        }
+        Ok(Progress::Continue)
+    }
+}
+
+/// Reads the page at the cursor of the pass.
+fn read_page(txn: &TxnReader<'_>, cursor: &str) -> Result<ErasureStep, StepStop> {
+    if cursor.starts_with(rows::RESULT) {
+        return Ok(match erased_range(&txn.record, cursor) {
+            Some(range) => ErasureStep::EraseResults(txn.page(range)?),
+            None => ErasureStep::Skip(Some(rows::DEAD.to_owned())),
+        });
+    }
+
+    let mut tables = PASS_TABLES.into_iter().skip_while(|(_, it)| !cursor.starts_with(*it));
+    let current = tables.next();
+    let next_table = tables.next().map(|(_, table)| table.to_owned());
+    match current {
+        Some((state, table)) if txn.record.count_of(state) > 0 => {
+            // The page has to show the ready jobs that this request has added or removed.
+            txn.require_flush()?;
+            let page = txn.page(TableRange::new(table, cursor, PAGE_ROWS))?;
+            let next = rows::after_page(&page).or(next_table);
+            Ok(ErasureStep::Search { state, page, next })
+        }
+        _ => Ok(ErasureStep::Skip(next_table)),
+    }
+}
+
+/// Confirms one deletion of the last pass, which is complete because no pass runs. After the last one, the next pass begins.
+fn conclude(txn: &mut QueueTxn) -> Result<(), Error> {
+    let erasures = &mut txn.record.erasures;
+    erasures.prefixes.retain(|it| it.erasure.phase != ErasurePhase::InPass);
+    let complete = erasures.senders.extract_if(.., |_, it| it.phase == ErasurePhase::InPass).next();
+    if let Some((sender, SenderErasure { stamp, .. })) = complete {
+        return send_receipt(txn, sender, ErasureReceipt { stamp, is_complete: true });
+    }
+
+    erasures.senders.values_mut().for_each(|it| it.phase = ErasurePhase::InPass);
+    for prefix in &mut erasures.prefixes {
+        prefix.erasure.phase = ErasurePhase::InPass;
+    }
+    erasures.cursor = Some(rows::RESULT.to_owned());
+    Ok(())
+}
+
+/// Erases all jobs that some entities have sent so far. The timer runs the pass. The reply is false if the record has no space.
 pub(super) fn erase_prefix(txn: &mut QueueTxn, entities: ErasedEntities) -> Result<bool, Error> {
     check_name("the prefix", &entities.prefix)?;
     if encode(&entities).len() > SELECTION_LEN_MAX {
@@ -210,9 +262,8 @@ fn send_receipt(
     receipt: ErasureReceipt,
 ) -> Result<(), Error> {
     // The store would refuse the whole commit. The entity ends its wait by itself.
-    if (txn.check_access)(&to).is_err() {
+    if txn.check_access(&to).is_err() {
         return Ok(());
     }
-    txn.report_count += 1;
-    txn.actions.tell(to, EntityMessage { name: ERASURE_RECEIPT.to_owned(), body: encode(&receipt) })
+    txn.tell(to, EntityMessage { name: ERASURE_RECEIPT.to_owned(), body: encode(&receipt) })
 }

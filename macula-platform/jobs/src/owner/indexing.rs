@@ -3,11 +3,14 @@
 //! The pass first deletes the stale pages. From then on each request notes its own moves, so the pass misses no job that
 //! moves behind its cursor. A job that the index lacks is therefore in a row from the cursor on.
 
-use bytes::Bytes;
-use macula_platform_entity::RowPage;
+use std::collections::BTreeSet;
 
+use bytes::Bytes;
+use macula_platform_entity::{Error, RowPage};
+
+use super::step::{Progress, QueueStep, StepStop, TxnReader};
 use super::txn::{QueueTxn, lower_to};
-use super::view::MissingRows;
+use super::view::TableRange;
 use crate::index::{JobIndex, changed_page};
 use crate::record::QueueRecord;
 use crate::rows::{self, INDEX, JOB_TABLES, RESULT, decode_jobs};
@@ -40,6 +43,15 @@ const PASS_ROWS: usize = 256;
 /// Time for which the pass waits in a full store, in milliseconds.
 const FULL_DELAY_MS: u64 = 60_000;
 
+/// Last step of each request, which writes as many changed pages as the commit takes.
+pub(super) struct WriteIndex;
+
+/// Page of the index without the changes in the record.
+pub(super) struct StoredIndexPage {
+    number: u64,
+    value: Bytes,
+}
+
 /// Begins to build the index again. The same pass counts the results.
 pub(super) fn reset(record: &mut QueueRecord) {
     let cursor = Some(INDEX.to_owned());
@@ -49,67 +61,80 @@ pub(super) fn reset(record: &mut QueueRecord) {
 
 /// Reads pages in one round trip.
 pub(super) fn prefetch(
-    txn: &QueueTxn,
+    txn: &TxnReader<'_>,
     pages: impl Iterator<Item = u64>,
-) -> Result<(), MissingRows> {
+) -> Result<(), StepStop> {
     let index = &txn.record.index;
     let unknown = pages.filter(|page| *page < index.end_page && !index.cached.contains_key(page));
-    txn.rows.prefetch(unknown.map(|page| rows::numbered(INDEX, page)).collect())
+    let keys = Vec::from_iter(BTreeSet::from_iter(unknown).into_iter().map(page_key));
+    if keys.is_empty() { Ok(()) } else { Err(StepStop::MissingRows(keys)) }
 }
 
 /// Returns a page without the changes in the record.
-pub(super) fn read(txn: &mut QueueTxn, page: u64) -> Result<Bytes, MissingRows> {
-    let index = &mut txn.record.index;
+pub(super) fn read(txn: &TxnReader<'_>, page: u64) -> Result<Bytes, StepStop> {
+    let index = &txn.record.index;
     if page >= index.end_page {
         return Ok(Bytes::new());
     }
-    if let Some(value) = index.cached.get(&page) {
-        return Ok(value.clone());
-    }
-
-    let value = txn.rows.get(&rows::numbered(INDEX, page))?.unwrap_or_default();
-    index.cached.insert(page, value.clone());
-    Ok(value)
+    index.cached.get(&page).cloned().ok_or_else(|| StepStop::MissingRows(vec![page_key(page)]))
 }
 
-/// Writes as many changed pages as the commit takes. This is the last step of each request.
-pub(super) fn write(txn: &mut QueueTxn) -> Result<(), MissingRows> {
-    if txn.record.index.is_stale() {
-        txn.record.index.changes.clear();
-    }
-    let count = txn.spare_rows().min(WRITTEN_PAGES_MAX);
-    let pages: Vec<_> = txn.record.index.changes.keys().copied().take(count).collect();
-    prefetch(txn, pages.iter().copied())?;
+fn page_key(page: u64) -> String {
+    rows::numbered(INDEX, page)
+}
 
-    let mut written_len = 0;
-    for page in pages {
-        let stored = read(txn, page)?;
-        let changes = txn.record.index.changes.remove(&page).unwrap_or_default();
-        let Some(value) = changed_page(&stored, &changes) else {
+impl QueueStep for WriteIndex {
+    type Read = Vec<StoredIndexPage>;
+    type Reply = ();
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<Self::Read, StepStop> {
+        let index = &txn.record.index;
+        let count = if index.is_stale() { 0 } else { txn.spare_rows().min(WRITTEN_PAGES_MAX) };
+        let numbers = || index.changes.keys().copied().take(count);
+        prefetch(txn, numbers())?;
+        numbers().map(|number| Ok(StoredIndexPage { number, value: read(txn, number)? })).collect()
+    }
+
+    fn change(&mut self, txn: &mut QueueTxn, pages: Self::Read) -> Result<Progress<()>, Error> {
+        if txn.record.index.is_stale() {
+            txn.record.index.changes.clear();
+        }
+        write_pages(txn, pages);
+        if txn.record.index.changes_len() > CHANGES_LEN_MAX {
             reset(&mut txn.record);
-            break;
+        }
+
+        trim_cache(&mut txn.record.index);
+        Ok(Progress::Done(()))
+    }
+}
+
+fn write_pages(txn: &mut QueueTxn, pages: Vec<StoredIndexPage>) {
+    let mut written_len = 0;
+    for StoredIndexPage { number, value: stored } in pages {
+        let changes = txn.record.index.changes.remove(&number).unwrap_or_default();
+        let Some(value) = changed_page(&stored, &changes) else {
+            return reset(&mut txn.record);
         };
         if value == stored {
             continue;
         }
 
         written_len += value.len();
-        txn.rows.set(rows::numbered(INDEX, page), (!value.is_empty()).then(|| value.clone()));
-        txn.record.index.end_page = txn.record.index.end_page.max(page + 1);
-        txn.record.index.cached.insert(page, value);
-        let takes_more = txn.is_wide && txn.rows.written_len() < WIDE_WRITTEN_LEN;
+        txn.set_row(page_key(number), (!value.is_empty()).then(|| value.clone()));
+        txn.record.index.end_page = txn.record.index.end_page.max(number + 1);
+        txn.record.index.cached.insert(number, value);
+        let takes_more = txn.is_wide() && txn.written_len() < WIDE_WRITTEN_LEN;
         if written_len >= WRITTEN_LEN && !takes_more {
             break;
         }
     }
+}
 
-    if txn.record.index.changes_len() > CHANGES_LEN_MAX {
-        reset(&mut txn.record);
-    }
-
+fn trim_cache(index: &mut JobIndex) {
     // Requests use few pages at a time, so an empty cache costs one round trip. The pages of ended jobs go first, because the
     // pulls of a backlog need all the others.
-    let cached = &mut txn.record.index.cached;
+    let cached = &mut index.cached;
     if cached.len() > CACHED_PAGES_MAX {
         cached.retain(|_, page| !page.is_empty());
     }
@@ -117,31 +142,29 @@ pub(super) fn write(txn: &mut QueueTxn) -> Result<(), MissingRows> {
     if cached.len() > CACHED_PAGES_MAX || cached_len > CACHED_LEN_MAX {
         cached.clear();
     }
-    Ok(())
 }
 
-/// Goes on with the pass, up to the end of the first page that has more rows behind it.
-pub(super) fn build(txn: &mut QueueTxn) -> Result<(), MissingRows> {
-    // The pages have to show the rows that this request has changed.
-    txn.flush()?;
+/// Returns the next rows of the pass, if the commit can take any.
+pub(super) fn build_range(txn: &QueueTxn) -> Option<TableRange> {
+    let cursor = txn.record.index.cursor.as_deref()?;
+    txn.has_capacity().then(|| range_from(cursor))
+}
 
-    while let Some(cursor) = txn.record.index.cursor.clone()
-        && txn.has_capacity()
-    {
-        let page = read_from(txn, &cursor)?;
-        let stop = if txn.record.index.is_stale() {
-            delete_pages(txn, &page)
-        } else {
-            add_rows(txn, &page)
-        };
+/// Handles these rows. A request goes on up to the end of the first page that has more rows behind it.
+pub(super) fn build(txn: &mut QueueTxn, page: &RowPage) -> Progress<()> {
+    let stop =
+        if txn.record.index.is_stale() { delete_pages(txn, page) } else { add_rows(txn, page) };
+    move_cursor(&mut txn.record.index.cursor, stop.or_else(|| rows::after_page(page)))
+}
 
-        if let Some(next) = stop.or_else(|| rows::after_page(&page)) {
-            txn.record.index.cursor = Some(next);
-            break;
-        }
-        txn.record.index.cursor = next_table(&cursor);
+/// Moves the cursor of a pass to the next key of its table, which ends the work of this request, or else to the next table.
+pub(super) fn move_cursor(cursor: &mut Option<String>, next: Option<String>) -> Progress<()> {
+    if next.is_some() {
+        *cursor = next;
+        return Progress::Done(());
     }
-    Ok(())
+    *cursor = cursor.as_deref().and_then(next_table);
+    Progress::Continue
 }
 
 /// Returns the time at which the timer has to work on the index.
@@ -150,10 +173,10 @@ pub(super) fn due_ms(index: &JobIndex, now_ms: u64) -> Option<u64> {
     index.has_work().then_some(resume_ms.max(now_ms))
 }
 
-/// Reads the rows at a cursor of the pass.
-pub(super) fn read_from(txn: &mut QueueTxn, cursor: &str) -> Result<RowPage, MissingRows> {
+/// Returns the rows at a cursor of the pass.
+pub(super) fn range_from(cursor: &str) -> TableRange {
     let table = tables().find(|table| cursor.starts_with(table)).unwrap_or(INDEX);
-    txn.rows.range(table, cursor, PASS_ROWS)
+    TableRange::new(table, cursor, PASS_ROWS)
 }
 
 /// Returns the cursor at the beginning of the next table.
@@ -177,15 +200,15 @@ fn delete_pages(txn: &mut QueueTxn, page: &RowPage) -> Option<String> {
         if !txn.has_capacity() {
             return Some(key.clone());
         }
-        txn.rows.set(key.clone(), None);
+        txn.set_row(key.clone(), None);
     }
     None
 }
 
 /// Returns the first key for which the commit or the store has no space.
 fn add_rows(txn: &mut QueueTxn, page: &RowPage) -> Option<String> {
-    if txn.saves_space {
-        txn.record.index.resume_ms = txn.now_ms + FULL_DELAY_MS;
+    if txn.saves_space() {
+        txn.record.index.resume_ms = txn.now_ms() + FULL_DELAY_MS;
     }
 
     let mut changes_len = txn.record.index.changes_len();
@@ -195,7 +218,7 @@ fn add_rows(txn: &mut QueueTxn, page: &RowPage) -> Option<String> {
         if is_result {
             lower_to(&mut txn.record.retention.next_result, key);
         }
-        let is_paused = txn.now_ms < txn.record.index.resume_ms;
+        let is_paused = txn.now_ms() < txn.record.index.resume_ms;
         if is_paused || changes_len >= PASS_CHANGES_LEN || !txn.has_capacity() {
             return Some(key.clone());
         }
@@ -208,7 +231,7 @@ fn add_rows(txn: &mut QueueTxn, page: &RowPage) -> Option<String> {
         txn.record.index.insert(key, jobs.iter().map(|job| job.id));
         // The pass can find results of which the record knew nothing.
         txn.note_senders(&jobs);
-        txn.needs_space = true;
+        txn.require_space();
     }
     None
 }

@@ -1,10 +1,11 @@
-//! Beginning and end of a job in its queue, and its report. Nothing here reads: what depends on a row is left as a [`JobMove`].
+//! Beginning and end of a job in its queue, and its report. Nothing here reads: what depends on a row is left as a follow-up.
 
 use bytes::Bytes;
 use macula_platform_entity::{EntityMessage, Error};
 
+use super::follow_up::{FreeOnce, FreeUnique, JoinKey, LeaveKey, SetAside};
 use super::retention;
-use super::txn::{JobMove, QueueTxn};
+use super::txn::QueueTxn;
 use crate::encoding::encode_report;
 use crate::rows::{self, JobEntry, KeptResult};
 use crate::status::JobState;
@@ -22,19 +23,27 @@ pub(super) enum JobEnd<'a> {
     Erased,
 }
 
+/// Result of the attempt to report the end of a job.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReportOutcome {
+    Sent,
+    /// The job has no report, its entity is deleted, or this node lacks the right.
+    NotSent,
+}
+
 /// Stores a job behind all others with its key.
 pub(super) fn admit(txn: &mut QueueTxn, job: JobEntry) {
     txn.record.bytes += job.len() as u64;
     match job.key.clone() {
-        Some(key) => txn.moves.push_back(JobMove::JoinKey { key, job }),
+        Some(key) => txn.follow_up(JoinKey { key, job }),
         None => txn.place(job),
     }
 }
 
-/// Gives the turn of a job that has ended to the next job with its key.
+/// Unblocks the next job with the key of an active job that has ended.
 pub(super) fn release(txn: &mut QueueTxn, key: Option<String>) {
     if let Some(key) = key {
-        txn.moves.push_back(JobMove::EndTurn { key });
+        txn.follow_up(LeaveKey { key });
     }
 }
 
@@ -45,14 +54,14 @@ pub(super) fn finish(
     output: Option<&[u8]>,
 ) -> Result<(), Error> {
     if let Some(target) = &job.report
-        && let Err(error) = (txn.check_access)(&target.entity)
+        && let Err(error) = txn.check_access(&target.entity)
     {
         job.note_error(&format!("the job has ended, and its report is refused: {error}"));
         return dead_letter(txn, job);
     }
 
     // A failure that no entity learns of is kept for the operator.
-    let is_reported = report(txn, &job, output)?;
+    let is_reported = report(txn, &job, output)? == ReportOutcome::Sent;
     if output.is_none() && !is_reported {
         return dead_letter(txn, job);
     }
@@ -65,7 +74,7 @@ pub(super) fn finish(
 /// Ends the job of a deleted entity, which was taken from its row, without a report or a dead letter.
 pub(super) fn discard(txn: &mut QueueTxn, state: JobState, mut job: JobEntry) {
     if let Some(key) = job.once.take() {
-        txn.moves.push_back(JobMove::FreeOnce { key, job: job.id });
+        txn.follow_up(FreeOnce { key, job: job.id });
     }
     end(txn, state, job, JobEnd::Erased);
 }
@@ -93,15 +102,15 @@ pub(super) fn cancel(
 /// Frees the space and the keys of a job that was taken from its row, and keeps its result. Each job leaves its queue here.
 pub(super) fn end(txn: &mut QueueTxn, state: JobState, mut job: JobEntry, end: JobEnd<'_>) {
     txn.record.bytes = txn.record.bytes.saturating_sub(job.len() as u64);
-    txn.freed_len += job.encoded_len();
+    txn.count_freed(job.encoded_len());
     txn.record.index.remove(job.id);
     txn.record.note_end();
 
     if let Some(key) = job.unique.take() {
-        txn.moves.push_back(JobMove::FreeUnique { key, job: job.id });
+        txn.follow_up(FreeUnique { key, job: job.id });
     }
-    let has_turn = !matches!(state, JobState::Blocked | JobState::Dead);
-    if has_turn {
+    let is_active = !matches!(state, JobState::Blocked | JobState::Dead);
+    if is_active {
         release(txn, job.key.clone());
     }
 
@@ -120,9 +129,9 @@ pub(super) fn end(txn: &mut QueueTxn, state: JobState, mut job: JobEntry, end: J
 
 /// Ends a job as a dead letter, and reports its last error.
 pub(super) fn dead_letter(txn: &mut QueueTxn, mut job: JobEntry) -> Result<(), Error> {
-    job.failures.is_reported = report(txn, &job, None)?;
+    job.failures.is_reported = report(txn, &job, None)? == ReportOutcome::Sent;
     tracing::warn!(
-        job = rows::job_id(&txn.name, job.id),
+        job = rows::job_id(txn.name(), job.id),
         failures = job.failures.errors,
         losses = job.failures.losses,
         error = job.failures.last_error,
@@ -130,27 +139,24 @@ pub(super) fn dead_letter(txn: &mut QueueTxn, mut job: JobEntry) -> Result<(), E
     );
 
     release(txn, job.key.clone());
-    txn.moves.push_back(JobMove::DeadLetter(job));
+    txn.follow_up(SetAside { job, delay_ms: None });
     Ok(())
 }
 
-/// Sends the output or the last error to the job's entity. Returns false without a report, or without the right to send it.
-pub(super) fn report(
+/// Sends the output or the last error to the job's entity.
+fn report(
     txn: &mut QueueTxn,
     job: &JobEntry,
     output: Option<&[u8]>,
-) -> Result<bool, Error> {
-    let Some(target) = &job.report else { return Ok(false) };
-    if (txn.check_access)(&target.entity).is_err() || txn.record.erasures.of(job).is_some() {
-        return Ok(false);
+) -> Result<ReportOutcome, Error> {
+    let Some(target) = &job.report else { return Ok(ReportOutcome::NotSent) };
+    if txn.check_access(&target.entity).is_err() || txn.record.erasures.of(job).is_some() {
+        return Ok(ReportOutcome::NotSent);
     }
 
     let result = output.ok_or(job.failures.last_error.as_str());
-    let body = encode_report(&rows::job_id(&txn.name, job.id), &job.body, result);
-    txn.report_count += 1;
-    txn.reports_len += body.len();
-
+    let body = encode_report(&rows::job_id(txn.name(), job.id), &job.body, result);
     let message = EntityMessage { name: target.request.clone(), body };
-    txn.actions.tell(target.entity.clone(), message)?;
-    Ok(true)
+    txn.tell(target.entity.clone(), message)?;
+    Ok(ReportOutcome::Sent)
 }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use macula_platform_entity::Error;
+use macula_platform_entity::{Error, RowPage};
 
+use super::indexing;
 use super::repair::{self, stored};
-use super::txn::{QueueTxn, UnindexedJobs};
-use super::view::{MissingRows, StepStop};
-use super::{indexing, retention};
+use super::step::{Progress, QueueStep, ReadPreparation, StepStop, TxnReader};
+use super::txn::{FoundJob, QueueTxn, UnindexedJobs};
 use crate::index::{groups, page_of, slot_of};
 use crate::limits::{AWAITED_JOBS_MAX, BATCH_LEN};
 use crate::rows::{self, DEAD, JobEntry, RESULT, decode_jobs};
@@ -28,6 +28,12 @@ pub(super) struct LocatedJob {
     pub(super) job: JobEntry,
 }
 
+/// Retry or deletion of one job. The reply is false if the queue has at most its result.
+pub(super) struct ChangeOneOperation {
+    pub(super) repair: JobRepair,
+    pub(super) number: u64,
+}
+
 /// Knowledge of the index about one job.
 enum IndexEntry {
     Row(String),
@@ -36,37 +42,58 @@ enum IndexEntry {
     Absent,
 }
 
-/// Finds a job or its result; `None` if the queue has neither. The step that calls this has left no move so far.
+/// Finds a job or its result; `None` if the queue has neither.
 ///
 /// Fails with [`Error::Overloaded`] if the job may be in the part of a large queue that is not indexed yet.
-pub(super) fn locate(txn: &mut QueueTxn, number: u64) -> Result<Option<LocatedJob>, StepStop> {
+pub(super) fn locate(txn: &TxnReader<'_>, number: u64) -> Result<Option<LocatedJob>, StepStop> {
+    debug_assert!(
+        txn.window.unwritten_rows() == 0 && txn.results.jobs.is_empty(),
+        "the index lacks the jobs that this request has moved"
+    );
     let Some(row) = row_of(txn, number)? else { return Ok(None) };
-    let jobs = read_jobs(txn, &row)?;
-    Ok(jobs.into_iter().find(|job| job.id == number).and_then(|job| located(txn, row, job)))
+
+    // A job at the front of the queue costs no read, however often a program asks for it.
+    let is_ready = row.starts_with(rows::READY);
+    let job = match txn.window.find(rows::number_of(&row), number) {
+        Some(job) if is_ready => Some(job.clone()),
+        _ => read_jobs(txn, &row)?.into_iter().find(|job| job.id == number),
+    };
+    Ok(job.and_then(|job| located(txn, row, job)))
 }
 
 /// Returns a job as operators see it.
-pub(super) fn get(txn: &mut QueueTxn, number: u64) -> Result<Option<StoredJob>, StepStop> {
+pub(super) fn get(txn: &TxnReader<'_>, number: u64) -> Result<Option<StoredJob>, StepStop> {
     let found = locate(txn, number)?;
     Ok(found.map(|found| shown(txn, found)))
 }
 
-/// Retries or deletes a job. Returns false if the queue has at most its result.
-pub(super) fn change(txn: &mut QueueTxn, repair: JobRepair, number: u64) -> Result<bool, StepStop> {
-    let found = locate(txn, number)?.filter(|found| found.job.result.is_none());
-    let Some(LocatedJob { state, row, job }) = found else { return Ok(false) };
-    if let Some(reason) = repair.refusal(state, job.failures.is_reported) {
-        let id = rows::job_id(&txn.name, number);
-        return Err(Error::Conflict(format!("the job {id} {reason}")).into());
+impl QueueStep for ChangeOneOperation {
+    type Read = Option<FoundJob>;
+    type Reply = bool;
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<Option<FoundJob>, StepStop> {
+        let Some(LocatedJob { state, row, job }) = locate(txn, self.number)? else {
+            return Ok(None);
+        };
+        if job.result.is_some() {
+            return Ok(None);
+        }
+        if let Some(reason) = self.repair.refusal(state, job.failures.is_reported) {
+            let id = rows::job_id(txn.name(), self.number);
+            return Err(Error::Conflict(format!("the job {id} {reason}")).into());
+        }
+        txn.find_job(&row, self.number)
     }
 
-    let Some(job) = txn.take(state, &row, |job| job.id == number)? else { return Ok(false) };
-    repair::apply(txn, repair, state, job)?;
-    Ok(true)
+    fn change(&mut self, txn: &mut QueueTxn, found: Self::Read) -> Result<Progress<bool>, Error> {
+        let Some(found) = found else { return Ok(Progress::Done(false)) };
+        repair::apply(txn, self.repair, found)?;
+        Ok(Progress::Done(true))
+    }
 }
 
 /// Returns those of some jobs that have ended. A job that waits or runs costs no read beside the index.
-pub(super) fn ended(txn: &mut QueueTxn, numbers: &[u64]) -> Result<EndedJobsReply, StepStop> {
+pub(super) fn ended(txn: &TxnReader<'_>, numbers: &[u64]) -> Result<EndedJobsReply, StepStop> {
     if numbers.len() > AWAITED_JOBS_MAX {
         let reason = format!("a request may ask for at most {AWAITED_JOBS_MAX} jobs");
         return Err(Error::Invalid(reason).into());
@@ -82,12 +109,12 @@ pub(super) fn ended(txn: &mut QueueTxn, numbers: &[u64]) -> Result<EndedJobsRepl
             }
             Some(_) => {}
             None => {
-                let is_dropped = txn.record.retention.may_have_dropped(number, txn.now_ms);
+                let is_dropped = txn.record.retention.may_have_dropped(number, txn.now_ms());
                 reply.jobs.push(EndedJob { number, job: Ok(None), is_dropped });
             }
         }
     }
-    txn.rows.prefetch(by_row.keys().take(ENDED_ROWS_MAX).cloned().collect())?;
+    txn.prefetch(by_row.keys().take(ENDED_ROWS_MAX).cloned())?;
 
     let mut len = 0;
     for (count, (row, numbers)) in by_row.into_iter().enumerate() {
@@ -118,13 +145,13 @@ fn shown(txn: &QueueTxn, found: LocatedJob) -> StoredJob {
     stored(txn, found.state, found.row, found.job)
 }
 
-fn read_jobs(txn: &QueueTxn, row: &str) -> Result<Vec<JobEntry>, StepStop> {
-    let Some(value) = txn.rows.get(row)? else { return Ok(Vec::new()) };
+fn read_jobs(txn: &TxnReader<'_>, row: &str) -> Result<Vec<JobEntry>, StepStop> {
+    let Some(value) = txn.value(row)? else { return Ok(Vec::new()) };
     Ok(decode_jobs(row, &value)?)
 }
 
 /// Adds the state to a job. The result of a deleted entity counts as absent, also before the pass has removed it.
-fn located(txn: &mut QueueTxn, row: String, job: JobEntry) -> Option<LocatedJob> {
+fn located(txn: &QueueTxn, row: String, job: JobEntry) -> Option<LocatedJob> {
     let state = match &job.result {
         Some(_) if txn.record.erasures.of(&job).is_some() => return None,
         Some(result) if result.is_cancelled => JobState::Cancelled,
@@ -132,20 +159,13 @@ fn located(txn: &mut QueueTxn, row: String, job: JobEntry) -> Option<LocatedJob>
         None => rows::state_of(&row)?,
     };
 
-    let is_running = state == JobState::Ready
-        && txn.window.get(rows::number_of(&row), job.id).is_some_and(|job| job.is_claimed);
+    let is_running =
+        state == JobState::Ready && txn.window.is_claimed(rows::number_of(&row), job.id);
     Some(LocatedJob { state: if is_running { JobState::Running } else { state }, row, job })
 }
 
-fn row_of(txn: &mut QueueTxn, number: u64) -> Result<Option<String>, StepStop> {
-    // Ready jobs and results of this request get their rows only now.
-    txn.flush()?;
-    retention::write_results(txn);
-    stored_row_of(txn, number)
-}
-
 /// Returns the row of a job. If this request has ended the job or made it ready, that may be its former row, or none.
-pub(super) fn stored_row_of(txn: &mut QueueTxn, number: u64) -> Result<Option<String>, StepStop> {
+pub(super) fn row_of(txn: &TxnReader<'_>, number: u64) -> Result<Option<String>, StepStop> {
     match look_in_index(txn, number)? {
         IndexEntry::Row(row) => Ok(Some(row)),
         IndexEntry::Removed => Ok(None),
@@ -154,7 +174,7 @@ pub(super) fn stored_row_of(txn: &mut QueueTxn, number: u64) -> Result<Option<St
 }
 
 /// Reads the rows of jobs that have not ended, as far as the index has them and the window does not.
-pub(super) fn prefetch_jobs(txn: &mut QueueTxn, numbers: &[u64]) -> Result<(), MissingRows> {
+pub(super) fn prefetch_jobs(txn: &TxnReader<'_>, numbers: &[u64]) -> Result<(), StepStop> {
     indexing::prefetch(txn, numbers.iter().copied().map(page_of))?;
 
     let mut unread = BTreeSet::new();
@@ -166,10 +186,10 @@ pub(super) fn prefetch_jobs(txn: &mut QueueTxn, numbers: &[u64]) -> Result<(), M
             unread.insert(row);
         }
     }
-    txn.rows.prefetch(Vec::from_iter(unread))
+    txn.prefetch(unread)
 }
 
-fn look_in_index(txn: &mut QueueTxn, number: u64) -> Result<IndexEntry, MissingRows> {
+fn look_in_index(txn: &TxnReader<'_>, number: u64) -> Result<IndexEntry, StepStop> {
     let entry = |row: &[u8]| IndexEntry::Row(String::from_utf8_lossy(row).into_owned());
     let changes = txn.record.index.changes.get(&page_of(number));
     if let Some(row) = changes.and_then(|changes| changes.get(&slot_of(number))) {
@@ -177,47 +197,45 @@ fn look_in_index(txn: &mut QueueTxn, number: u64) -> Result<IndexEntry, MissingR
     }
 
     let page = indexing::read(txn, page_of(number))?;
-    let groups = groups(&page).unwrap_or_else(|| {
-        indexing::reset(&mut txn.record);
-        txn.unindexed = None;
-        Vec::new()
-    });
+    let groups = groups(&page).ok_or(StepStop::Unprepared(ReadPreparation::ResetIndex))?;
     let group = groups.iter().find(|group| group.slots.contains(&slot_of(number)));
     Ok(group.map_or(IndexEntry::Absent, |group| entry(group.row)))
 }
 
-/// Looks for a job in the rows that the index lacks. The transaction keeps the progress for the next run of the step.
-fn search(txn: &mut QueueTxn, number: u64) -> Result<Option<String>, StepStop> {
-    let index = &txn.record.index;
-    let mut seen = txn.unindexed.take().unwrap_or_else(|| {
-        let cursor = if index.is_stale() { Some(RESULT.to_owned()) } else { index.cursor.clone() };
-        UnindexedJobs { rows: BTreeMap::new(), cursor, pages: 0 }
-    });
+/// Looks for a job in the rows that the index lacks. The transaction keeps the pages that it has read for that.
+fn search(txn: &TxnReader<'_>, number: u64) -> Result<Option<String>, StepStop> {
+    let seen = txn.unindexed.as_ref();
+    let row = seen.and_then(|seen| seen.rows.get(&number));
+    if row.is_some() || unindexed_cursor(txn).is_none() {
+        return Ok(row.cloned());
+    }
 
-    let row = seen.find(txn, number);
-    txn.unindexed = Some(seen);
-    row
+    if seen.is_some_and(|seen| seen.pages >= SEARCH_PAGES_MAX) {
+        let reason = format!("the queue {:?} still indexes its jobs: try again later", txn.name());
+        return Err(Error::Overloaded(reason).into());
+    }
+    Err(StepStop::Unprepared(ReadPreparation::SearchUnindexed))
 }
 
-impl UnindexedJobs {
-    fn find(&mut self, txn: &mut QueueTxn, number: u64) -> Result<Option<String>, StepStop> {
-        while !self.rows.contains_key(&number)
-            && let Some(cursor) = &self.cursor
-        {
-            if self.pages >= SEARCH_PAGES_MAX {
-                let name = &txn.name;
-                let reason = format!("the queue {name:?} still indexes its jobs: try again later");
-                return Err(Error::Overloaded(reason).into());
-            }
-
-            let page = indexing::read_from(txn, cursor)?;
-            self.pages += usize::from(page.has_more);
-            self.cursor = rows::after_page(&page).or_else(|| indexing::next_table(cursor));
-            for (row, value) in page.rows {
-                let jobs = txn.decode(&row, &value, decode_jobs).unwrap_or_default();
-                self.rows.extend(jobs.iter().map(|job| (job.id, row.clone())));
-            }
-        }
-        Ok(self.rows.get(&number).cloned())
+/// Returns the first key that neither the index nor the search of this request has reached; `None` if no row is left.
+pub(super) fn unindexed_cursor(txn: &QueueTxn) -> Option<&str> {
+    match &txn.unindexed {
+        Some(seen) => seen.cursor.as_deref(),
+        None if txn.record.index.is_stale() => Some(RESULT),
+        None => txn.record.index.cursor.as_deref(),
     }
+}
+
+/// Notes the jobs of the page at that key.
+pub(super) fn add_unindexed(txn: &mut QueueTxn, page: &RowPage) {
+    let next_table = unindexed_cursor(txn).and_then(indexing::next_table);
+    let mut seen: UnindexedJobs = txn.unindexed.take().unwrap_or_default();
+    seen.pages += usize::from(page.has_more);
+    seen.cursor = rows::after_page(page).or(next_table);
+
+    for (row, value) in &page.rows {
+        let jobs = txn.decode(row, value, decode_jobs).unwrap_or_default();
+        seen.rows.extend(jobs.iter().map(|job| (job.id, row.clone())));
+    }
+    txn.unindexed = Some(seen);
 }

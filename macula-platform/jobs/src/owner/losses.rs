@@ -41,15 +41,20 @@ pub(super) fn note_lost(record: &mut QueueRecord, pull: LastPull) {
 
 /// Notes that a worker lives.
 pub(super) fn note_pull(txn: &mut QueueTxn, worker: u64, serial: u64) {
+    let mut has_returned = false;
     for lost in &mut txn.record.lost_workers {
         if lost.pull.worker == worker && lost.pull.serial < serial && !lost.has_returned {
             lost.has_returned = true;
-            tracing::info!(
-                queue = txn.name,
-                worker,
-                "a lost worker has returned, so its loss was no crash"
-            );
+            has_returned = true;
         }
+    }
+
+    if has_returned {
+        tracing::info!(
+            queue = txn.name(),
+            worker,
+            "a lost worker has returned, so its loss was no crash"
+        );
     }
 }
 

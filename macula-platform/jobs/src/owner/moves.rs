@@ -1,14 +1,20 @@
-//! Moves of jobs whose destination depends on stored rows: the turns of keys, delays and dead letters.
+//! Moves of jobs whose destination depends on stored rows: the order of keys, delays and dead letters.
 //!
-//! A move may stop for a read and run again, as a step does. So each function takes its job only after its last read.
+//! A job with a key is *active* while it is ready, runs or is delayed. Up to `per_key_max` jobs of a key are active, and the
+//! later ones are *blocked*.
 
 use std::collections::BTreeMap;
 use std::mem;
 
-use super::txn::{JobMove, QueueRow, QueueTxn, ROW_KEY_LEN, ROW_LEN, row_len};
+use macula_platform_entity::Error;
+
+use super::follow_up::{FreeOnce, FreeUnique, JoinKey, LeaveKey, SetAside, UnblockJobs};
+use super::step::{Progress, QueueRow, QueueStep, StepStop, TxnReader};
+use super::txn::{QueueTxn, ROW_KEY_LEN, row_len};
 use super::uniqueness;
-use super::view::MissingRows;
-use crate::rows::{self, JobEntry, JobOnceRow, KeyTurns, decode_jobs};
+use super::view::TableRange;
+use super::window::ROW_LEN;
+use crate::rows::{self, JobEntry, JobOnceRow, KeyRow, decode_jobs};
 use crate::status::JobState;
 
 /// Maximum length of the only error in a row that jobs share in a full store, in bytes.
@@ -17,96 +23,98 @@ const SHARED_ERROR_LEN_MAX: usize = 128;
 /// Shortest step between the times of such rows, in milliseconds.
 const SHARED_STEP_MIN_MS: u64 = 1_024;
 
-/// Does the moves that the last step has left, in their order.
-pub(super) fn complete(txn: &mut QueueTxn) -> Result<(), MissingRows> {
-    while let Some(mut next) = txn.moves.pop_front() {
-        let moved = match &mut next {
-            JobMove::JoinKey { key, job } => join_key(txn, key, job),
-            JobMove::EndTurn { key } => end_turn(txn, key),
-            JobMove::GiveTurns { key, turns, active_max } => {
-                give_turns(txn, key, turns, *active_max)
-            }
-            JobMove::Delay { job, delay_ms } => {
-                uniqueness::retake(txn, job).and_then(|()| set_aside(txn, job, Some(*delay_ms)))
-            }
-            JobMove::DeadLetter(job) => set_aside(txn, job, None),
-            JobMove::FreeOnce { key, job } => free_once(txn, key, *job),
-            JobMove::FreeUnique { key, job } => free_unique(txn, key, *job),
-        };
-        if let Err(missing) = moved {
-            txn.moves.push_front(next);
-            return Err(missing);
-        }
-    }
-    Ok(())
+/// State of the key of a new job.
+pub(super) enum JoinedKey {
+    Known(KeyRow),
+    /// An earlier job of the key may still be active. So the new one is blocked with this number, until a rebuild.
+    Undecodable {
+        free_number: u64,
+    },
 }
 
-/// Reads the rows that the ends of turns of these keys need, in two round trips.
-pub(super) fn prefetch_turns(txn: &mut QueueTxn, keys: &[String]) -> Result<(), MissingRows> {
-    txn.rows.prefetch(keys.iter().map(|key| rows::turns(key)).collect())?;
+/// Content of the first number among the blocked jobs of a key.
+pub(super) enum NextBlocked {
+    /// The key has enough active jobs, or no blocked one.
+    NotNeeded,
+    Jobs(Vec<JobEntry>),
+    Undecodable,
+    /// An operator has deleted the job, and perhaps many after it. The next one has this number.
+    Gap {
+        end: u64,
+    },
+}
 
-    // With a `per_key_max` above one, several turns of a key can end together.
+/// Row that a job joins when it is set aside.
+pub(super) enum AsideRow {
+    /// The job gets a row of its own. `retakes_unique` is true if its key of `unique` is free again.
+    Own { retakes_unique: bool },
+    /// In a full store, a job must not need more space than before. So it joins the jobs in the shared row with this number.
+    Shared { number: u64, jobs: Vec<JobEntry> },
+}
+
+/// Reads the rows that the ends of jobs with these keys need, in two round trips.
+pub(super) fn prefetch_keys(txn: &TxnReader<'_>, keys: &[&str]) -> Result<(), StepStop> {
+    txn.prefetch(keys.iter().map(|key| rows::key_row(key)))?;
+
+    // With a `per_key_max` above one, several jobs of a key can end together.
     let mut ends = BTreeMap::<_, usize>::new();
     for key in keys {
-        *ends.entry(key).or_default() += 1;
+        *ends.entry(*key).or_default() += 1;
     }
 
     let mut next_jobs = Vec::new();
     for (key, count) in ends {
-        if let Some(turns) = read_turns(txn, key)? {
-            let numbers = (turns.first..turns.end).take(count);
+        if let Some(row) = read_key(txn, key)? {
+            let numbers = (row.first..row.end).take(count);
             next_jobs.extend(numbers.map(|number| rows::blocked(key, number)));
         }
     }
-    txn.rows.prefetch(next_jobs)
+    txn.prefetch(next_jobs)
 }
 
-/// Returns the turns of a key; `None` if its row is undecodable.
-fn read_turns(txn: &mut QueueTxn, key: &str) -> Result<Option<KeyTurns>, MissingRows> {
-    Ok(txn.get(&rows::turns(key), KeyTurns::decode)?.writable())
+/// Returns the row of a key; `None` if it is undecodable.
+fn read_key(txn: &TxnReader<'_>, key: &str) -> Result<Option<KeyRow>, StepStop> {
+    Ok(txn.get(&rows::key_row(key), KeyRow::decode)?.writable())
 }
 
-fn free_once(txn: &mut QueueTxn, key: &str, job: u64) -> Result<(), MissingRows> {
-    if let QueueRow::Found(used) = txn.get(&rows::once(key), rows::decode::<JobOnceRow>)?
-        && used.job == job
-    {
-        txn.rows.set(rows::once(key), None);
-        txn.rows.set(rows::expiry(used.until_ms, key), None);
-    }
-    Ok(())
-}
+impl QueueStep for JoinKey {
+    type Read = JoinedKey;
+    type Reply = ();
 
-fn join_key(txn: &mut QueueTxn, key: &str, job: &mut JobEntry) -> Result<(), MissingRows> {
-    let Some(mut turns) = read_turns(txn, key)? else {
-        return block_until_rebuild(txn, key, job);
-    };
+    fn read(&self, txn: &TxnReader<'_>) -> Result<JoinedKey, StepStop> {
+        if let Some(row) = read_key(txn, &self.key)? {
+            return Ok(JoinedKey::Known(row));
+        }
 
-    let is_next = turns.first == turns.end;
-    if is_next && turns.active < txn.record.options.per_key_max.max(1) {
-        turns.active += 1;
-        txn.place(mem::take(job));
-    } else {
-        block(txn, key, turns.end, mem::take(job));
-        turns.end += 1;
-    }
-    txn.rows.set(rows::turns(key), turns.to_row());
-    Ok(())
-}
-
-/// Stores a job whose key has an undecodable row, so that an earlier job of the key may still have its turn.
-fn block_until_rebuild(
-    txn: &mut QueueTxn,
-    key: &str,
-    job: &mut JobEntry,
-) -> Result<(), MissingRows> {
-    // Ids grow at least as fast as the numbers within a key, so the last id is behind the jobs that wait.
-    let mut number = txn.record.last_id;
-    while txn.rows.get(&rows::blocked(key, number))?.is_some() {
-        number += 1;
+        // Ids grow at least as fast as the numbers within a key, so the last id is behind the jobs that wait.
+        let mut free_number = txn.record.last_id;
+        while txn.value(&rows::blocked(&self.key, free_number))?.is_some() {
+            free_number += 1;
+        }
+        Ok(JoinedKey::Undecodable { free_number })
     }
 
-    block(txn, key, number, mem::take(job));
-    Ok(())
+    fn change(&mut self, txn: &mut QueueTxn, key: JoinedKey) -> Result<Progress<()>, Error> {
+        let job = mem::take(&mut self.job);
+        let mut row = match key {
+            JoinedKey::Known(row) => row,
+            JoinedKey::Undecodable { free_number } => {
+                block(txn, &self.key, free_number, job);
+                return Ok(Progress::Done(()));
+            }
+        };
+
+        let is_next = row.first == row.end;
+        if is_next && row.active < txn.record.options.per_key_max.max(1) {
+            row.active += 1;
+            txn.place(job);
+        } else {
+            block(txn, &self.key, row.end, job);
+            row.end += 1;
+        }
+        txn.set_row(rows::key_row(&self.key), row.to_value());
+        Ok(Progress::Done(()))
+    }
 }
 
 fn block(txn: &mut QueueTxn, key: &str, number: u64, job: JobEntry) {
@@ -114,110 +122,185 @@ fn block(txn: &mut QueueTxn, key: &str, number: u64, job: JobEntry) {
     txn.record.count(JobState::Blocked, 1);
 }
 
-fn free_unique(txn: &mut QueueTxn, key: &str, job: u64) -> Result<(), MissingRows> {
-    let row = rows::unique(key);
-    if matches!(txn.get(&row, rows::decode::<u64>)?, QueueRow::Found(holder) if holder == job) {
-        txn.rows.set(row, None);
+impl QueueStep for LeaveKey {
+    /// `None` if the row is undecodable. Then the next jobs stay blocked until a rebuild.
+    type Read = Option<KeyRow>;
+    type Reply = ();
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<Option<KeyRow>, StepStop> {
+        read_key(txn, &self.key)
     }
-    Ok(())
+
+    fn change(&mut self, txn: &mut QueueTxn, row: Option<KeyRow>) -> Result<Progress<()>, Error> {
+        if let Some(mut row) = row {
+            // A step may write only a few rows. So after a raise of the limit, each end adds just one active job.
+            let active_max = txn.record.options.per_key_max.clamp(1, row.active + 1);
+            row.active = row.active.saturating_sub(1);
+            txn.follow_up_first(UnblockJobs { key: mem::take(&mut self.key), row, active_max });
+        }
+        Ok(Progress::Done(()))
+    }
 }
 
-fn end_turn(txn: &mut QueueTxn, key: &mut String) -> Result<(), MissingRows> {
-    let Some(mut turns) = read_turns(txn, key)? else { return Ok(()) };
+impl QueueStep for UnblockJobs {
+    type Read = NextBlocked;
+    type Reply = ();
 
-    // A step may write only a few rows. So after a raise of the limit, each end adds just one active job.
-    let active_max = txn.record.options.per_key_max.clamp(1, turns.active + 1);
-    turns.active = turns.active.saturating_sub(1);
-    txn.moves.push_front(JobMove::GiveTurns { key: mem::take(key), turns, active_max });
-    Ok(())
-}
+    fn read(&self, txn: &TxnReader<'_>) -> Result<NextBlocked, StepStop> {
+        let Self { key, row, active_max } = self;
+        if row.active >= *active_max || row.first >= row.end {
+            return Ok(NextBlocked::NotNeeded);
+        }
 
-/// Unblocks jobs one by one. `turns` has the progress, so a second run goes on with the row that was missing.
-fn give_turns(
-    txn: &mut QueueTxn,
-    key: &str,
-    turns: &mut KeyTurns,
-    active_max: usize,
-) -> Result<(), MissingRows> {
-    while turns.active < active_max && turns.first < turns.end {
-        let first = rows::blocked(key, turns.first);
-        match txn.get(&first, decode_jobs)? {
-            QueueRow::Found(jobs) => {
-                turns.first += 1;
-                txn.rows.set(first, None);
-                for next in jobs {
-                    turns.active += 1;
+        let first = rows::blocked(key, row.first);
+        Ok(match txn.get(&first, decode_jobs)? {
+            QueueRow::Found(jobs) => NextBlocked::Jobs(jobs),
+            QueueRow::Undecodable => NextBlocked::Undecodable,
+            QueueRow::Absent => {
+                // One read skips the whole gap.
+                let page =
+                    txn.page(TableRange::new(&format!("{}{key}\t", rows::BLOCKED), &first, 1))?;
+                let found = page.rows.first().and_then(|(next, _)| rows::blocked_number(next));
+                NextBlocked::Gap { end: found.unwrap_or(row.end).max(row.first + 1) }
+            }
+        })
+    }
+
+    fn change(&mut self, txn: &mut QueueTxn, next: NextBlocked) -> Result<Progress<()>, Error> {
+        let Self { key, row, .. } = self;
+        match next {
+            NextBlocked::NotNeeded => {
+                txn.set_row(rows::key_row(key), row.to_value());
+                return Ok(Progress::Done(()));
+            }
+            NextBlocked::Jobs(jobs) => {
+                txn.set_row(rows::blocked(key, row.first), None);
+                row.first += 1;
+                for job in jobs {
+                    row.active += 1;
                     txn.record.count(JobState::Blocked, -1);
-                    txn.place(next);
+                    txn.place(job);
                 }
             }
-            // The job takes its turn where it is, so that no later one overtakes or overwrites it.
-            QueueRow::Undecodable => {
-                turns.first += 1;
-                turns.active += 1;
+            // The job counts as active where it is, so that no later one overtakes or overwrites it.
+            NextBlocked::Undecodable => {
+                row.first += 1;
+                row.active += 1;
             }
-            // An operator has deleted the job, and perhaps many after it. One read skips the whole gap.
-            QueueRow::Absent => {
-                let page = txn.rows.range(&format!("{}{key}\t", rows::BLOCKED), &first, 1)?;
-                let found = page.rows.first().and_then(|(row, _)| rows::blocked_number(row));
-                turns.first = found.unwrap_or(turns.end).max(turns.first + 1);
-            }
+            NextBlocked::Gap { end } => row.first = end,
         }
+        Ok(Progress::Continue)
     }
-
-    txn.rows.set(rows::turns(key), turns.to_row());
-    Ok(())
 }
 
-/// Stores a job as delayed, or without a delay as a dead letter.
-///
-/// In a full store, the job must not need more space than before. So it joins a row, of which only the first job has an error.
-fn set_aside(
-    txn: &mut QueueTxn,
-    job: &mut JobEntry,
-    delay_ms: Option<u64>,
-) -> Result<(), MissingRows> {
-    // The clock is rounded down, and a delay must not end early.
-    let due_ms = delay_ms.map(|delay_ms| delay_ms.saturating_add(txn.now_ms + 1));
-
-    let (key, mut jobs) = if txn.saves_space {
-        // Jobs can share a row only if they share its time. So the time is rounded up, by a step that grows with the delay.
-        let step_ms = (delay_ms.unwrap_or(0) / 8).next_power_of_two().max(SHARED_STEP_MIN_MS);
-        let (key, jobs) = read_shared_row(txn, due_ms.map(|due_ms| due_ms | (step_ms - 1)))?;
-
-        let error_len_max = if jobs.is_empty() { SHARED_ERROR_LEN_MAX } else { 0 };
-        job.failures.last_error = rows::shortened(&job.failures.last_error, error_len_max);
-        if row_len(&jobs) + job.encoded_len() >= ROW_LEN {
-            txn.record.shared_row += 1;
-        }
-        (key, jobs)
-    } else {
-        txn.added_len += ROW_KEY_LEN + job.failures.last_error.len() + job.history.latest_len();
-        (rows::aside(due_ms, job.id), Vec::new())
-    };
-
-    if due_ms.is_none() {
-        txn.record.note_end();
+impl SetAside {
+    /// Returns the time of the next attempt; `None` for a dead letter.
+    fn due_ms(&self, txn: &QueueTxn) -> Option<u64> {
+        // The clock is rounded down, and a delay must not end early.
+        self.delay_ms.map(|delay_ms| delay_ms.saturating_add(txn.now_ms() + 1))
     }
-    job.due_ms = Some(due_ms.unwrap_or(txn.now_ms));
+
+    /// Returns the key of a shared row. Jobs can share a row only if they share its time. So the time is rounded up, by a step
+    /// that grows with the delay.
+    fn shared_key(&self, txn: &QueueTxn, number: u64) -> String {
+        let step_ms = (self.delay_ms.unwrap_or(0) / 8).next_power_of_two().max(SHARED_STEP_MIN_MS);
+        rows::aside(self.due_ms(txn).map(|due_ms| due_ms | (step_ms - 1)), number)
+    }
+}
+
+impl QueueStep for SetAside {
+    type Read = AsideRow;
+    type Reply = ();
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<AsideRow, StepStop> {
+        if !txn.saves_space() {
+            let retakes_unique = self.delay_ms.is_some() && uniqueness::may_retake(txn, &self.job)?;
+            return Ok(AsideRow::Own { retakes_unique });
+        }
+
+        // Undecodable rows are passed over.
+        let mut number = txn.record.shared_row;
+        loop {
+            match txn.get(&self.shared_key(txn, number), decode_jobs)?.writable() {
+                Some(jobs) => return Ok(AsideRow::Shared { number, jobs }),
+                None => number += 1,
+            }
+        }
+    }
+
+    fn change(&mut self, txn: &mut QueueTxn, row: AsideRow) -> Result<Progress<()>, Error> {
+        let due_ms = self.due_ms(txn);
+        let mut job = mem::take(&mut self.job);
+        job.due_ms = Some(due_ms.unwrap_or_else(|| txn.now_ms()));
+        if due_ms.is_none() {
+            txn.record.note_end();
+        }
+
+        match row {
+            AsideRow::Own { retakes_unique } => {
+                if retakes_unique {
+                    uniqueness::retake(txn, &mut job);
+                }
+                txn.count_added(
+                    ROW_KEY_LEN + job.failures.last_error.len() + job.history.latest_len(),
+                );
+                join_aside(txn, rows::aside(due_ms, job.id), Vec::new(), job);
+            }
+            AsideRow::Shared { number, jobs } => {
+                // Only the first job of the row has an error.
+                let error_len_max = if jobs.is_empty() { SHARED_ERROR_LEN_MAX } else { 0 };
+                job.failures.last_error = rows::shortened(&job.failures.last_error, error_len_max);
+
+                let fills_row = row_len(&jobs) + job.encoded_len() >= ROW_LEN;
+                txn.record.shared_row = number + u64::from(fills_row);
+                let key = self.shared_key(txn, number);
+                join_aside(txn, key, jobs, job);
+            }
+        }
+        Ok(Progress::Done(()))
+    }
+}
+
+/// Writes a row of delayed jobs or of dead letters, with one further job.
+fn join_aside(txn: &mut QueueTxn, key: String, mut jobs: Vec<JobEntry>, job: JobEntry) {
     txn.record.index.insert(&key, [job.id]);
-    txn.record.retries.add(&key, job, 1);
-    jobs.push(mem::take(job));
+    txn.record.retries.add(&key, &job, 1);
     txn.count_aside(&key);
+    jobs.push(job);
     txn.rewrite_jobs(key, &jobs);
-    Ok(())
 }
 
-/// Returns the key and the jobs of the shared row for a time. Undecodable rows are passed over.
-fn read_shared_row(
-    txn: &mut QueueTxn,
-    due_ms: Option<u64>,
-) -> Result<(String, Vec<JobEntry>), MissingRows> {
-    loop {
-        let key = rows::aside(due_ms, txn.record.shared_row);
-        match txn.get(&key, decode_jobs)?.writable() {
-            Some(jobs) => return Ok((key, jobs)),
-            None => txn.record.shared_row += 1,
+impl QueueStep for FreeOnce {
+    type Read = QueueRow<JobOnceRow>;
+    type Reply = ();
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<Self::Read, StepStop> {
+        txn.get(&rows::once(&self.key), rows::decode)
+    }
+
+    fn change(&mut self, txn: &mut QueueTxn, row: Self::Read) -> Result<Progress<()>, Error> {
+        if let QueueRow::Found(used) = row
+            && used.job == self.job
+        {
+            txn.set_row(rows::once(&self.key), None);
+            txn.set_row(rows::expiry(used.until_ms, &self.key), None);
         }
+        Ok(Progress::Done(()))
+    }
+}
+
+impl QueueStep for FreeUnique {
+    type Read = QueueRow<u64>;
+    type Reply = ();
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<Self::Read, StepStop> {
+        txn.get(&rows::unique(&self.key), rows::decode)
+    }
+
+    fn change(&mut self, txn: &mut QueueTxn, row: Self::Read) -> Result<Progress<()>, Error> {
+        if matches!(row, QueueRow::Found(job) if job == self.job) {
+            txn.set_row(rows::unique(&self.key), None);
+        }
+        Ok(Progress::Done(()))
     }
 }

@@ -4,24 +4,27 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use macula_platform_entity::Error;
+use serde::Serialize;
 
 use super::admission::EnqueueOperation;
 use super::cancellation::{self, CancelOperation};
 use super::claims::PullOperation;
 use super::clearing::ClearOperation;
-use super::declaration::{DeclarationTimes, unset_option};
+use super::declaration::{DeclarationTimes, DeclareStep, unset_option};
 use super::erasure::{ErasureOperation, erase_prefix};
-use super::lookup;
+use super::follow_up::{FollowUp, PagePass};
+use super::indexing::{self, WriteIndex};
+use super::lookup::{self, ChangeOneOperation};
 use super::rebuild::RebuildOperation;
 use super::repair::{self, ChangeOperation};
-use super::retention::PurgeOperation;
+use super::retention;
 use super::standby::job_signal;
+use super::step::{Progress, QueueStep, ReadPreparation, StepRunner, StepStop, TxnReader};
 use super::timer::TimerOperation;
 use super::txn::QueueTxn;
-use super::view::StepStop;
 use crate::rows::encode;
 use crate::status::JobState;
-use crate::wire::{JobRepair, Request};
+use crate::wire::{QueueDeclaration, Request};
 
 pub(super) enum QueueOperation {
     Enqueue(EnqueueOperation),
@@ -36,9 +39,11 @@ pub(super) enum QueueOperation {
     Change(ChangeOperation),
     Cancel(CancelOperation),
     Get(u64),
-    ChangeOne(JobRepair, u64),
+    ChangeOne(ChangeOneOperation),
+    Declare(QueueDeclaration),
     Ended(Vec<u64>),
-    Purge(PurgeOperation),
+    /// The reply tells whether the purge, which is a follow-up, has left any rows.
+    Purge,
     Rebuild(RebuildOperation),
     Erase(ErasureOperation),
     /// The request has needed no row, and has this reply.
@@ -51,7 +56,6 @@ impl QueueOperation {
         txn: &mut QueueTxn,
         request: Request,
         is_call: bool,
-        declared: &mut DeclarationTimes,
         now: Instant,
     ) -> Result<Self, Error> {
         Ok(match request {
@@ -66,15 +70,18 @@ impl QueueOperation {
             }
             Request::Cancel { job } => Self::Cancel(CancelOperation { job, is_call }),
             Request::Clear => Self::Clear(ClearOperation::begin(txn)),
-            Request::Timer if !is_call => Self::Timer(TimerOperation::Begin),
+            Request::Timer if !is_call => Self::Timer(TimerOperation::begin(txn, now)),
             Request::List(state, after, jobs_max) => Self::List { state, after, jobs_max },
             Request::Change(repair, jobs) => Self::Change(ChangeOperation::new(repair, jobs)),
             Request::Get(number) => Self::Get(number),
-            Request::ChangeOne(repair, number) => Self::ChangeOne(repair, number),
+            Request::ChangeOne(repair, number) => {
+                Self::ChangeOne(ChangeOneOperation { repair, number })
+            }
             Request::Ended(numbers) => Self::Ended(numbers),
             Request::Purge => {
                 repair::check_removable(txn)?;
-                Self::Purge(PurgeOperation::new(&txn.record))
+                retention::purge(txn);
+                Self::Purge
             }
             Request::Rebuild => Self::Rebuild(RebuildOperation::begin(&mut txn.record)),
             Request::Erase(origin) => Self::Erase(ErasureOperation::begin(txn, origin)?),
@@ -84,11 +91,8 @@ impl QueueOperation {
                     txn.record.erasures.prefixes.iter().all(|it| it.entities != entities);
                 Self::Done(encode(&is_erased))
             }
-            Request::Declare(declaration) => {
-                let wait_ms = declared.declare(txn, declaration, now)?;
-                Self::Done(encode(&wait_ms))
-            }
-            Request::Status => Self::Done(encode(&txn.record.status(txn.name.clone()))),
+            Request::Declare(declared) => Self::Declare(declared),
+            Request::Status => Self::Done(encode(&txn.record.status(txn.name().to_owned()))),
             Request::Pause(is_paused) => {
                 txn.record.is_paused = is_paused;
                 Self::Done(encode(&()))
@@ -113,35 +117,99 @@ impl QueueOperation {
     /// Does one step. The last step returns the encoded reply.
     pub(super) fn step(
         &mut self,
-        txn: &mut QueueTxn,
+        runner: &mut StepRunner,
+        times: &mut DeclarationTimes,
         now: Instant,
-    ) -> Result<Option<Bytes>, StepStop> {
-        Ok(match self {
-            Self::Enqueue(enqueue) => enqueue.step(txn)?.as_ref().map(encode),
-            Self::Pull(pull) => pull.step(txn)?.as_ref().map(encode),
-            Self::Clear(clear) => clear.step(txn)?.as_ref().map(encode),
-            Self::Timer(timer) => timer.step(txn, now)?.as_ref().map(encode),
+    ) -> Result<Progress<Bytes>, StepStop> {
+        match self {
+            Self::Enqueue(enqueue) => run(runner, enqueue),
+            Self::Pull(pull) => run(runner, pull),
+            Self::Clear(clear) => run(runner, clear),
+            Self::Timer(timer) => {
+                timer.resume(now)?;
+                run(runner, timer)
+            }
             Self::List { state, after, jobs_max } => {
-                Some(encode(&repair::list(txn, *state, after, *jobs_max)?))
+                query(runner, |txn| repair::list(txn, *state, after, *jobs_max))
             }
-            Self::Change(change) => change.step(txn)?.as_ref().map(encode),
-            Self::Cancel(cancel) => Some(encode(&cancel.step(txn)?)),
-            Self::Get(number) => Some(encode(&lookup::get(txn, *number)?)),
-            Self::ChangeOne(repair, number) => {
-                Some(encode(&lookup::change(txn, *repair, *number)?))
-            }
-            Self::Ended(numbers) => Some(encode(&lookup::ended(txn, numbers)?)),
-            Self::Purge(purge) => Some(encode(&purge.step(txn)?)),
-            Self::Rebuild(rebuild) => rebuild.step(txn)?.as_ref().map(encode),
-            Self::Erase(erasure) => erasure.step(txn)?.as_ref().map(encode),
-            Self::Done(reply) => Some(std::mem::take(reply)),
-        })
+            Self::Change(change) => run(runner, change),
+            Self::Cancel(cancel) => run(runner, cancel),
+            Self::Get(number) => query(runner, |txn| lookup::get(txn, *number)),
+            Self::ChangeOne(change) => run(runner, change),
+            Self::Declare(declared) => run(runner, &mut DeclareStep { times, declared, now }),
+            Self::Ended(numbers) => query(runner, |txn| lookup::ended(txn, numbers)),
+            Self::Purge => query(runner, |txn| Ok(retention::has_rows(&txn.record))),
+            Self::Rebuild(rebuild) => run(runner, rebuild),
+            Self::Erase(erasure) => run(runner, erasure),
+            Self::Done(reply) => Ok(Progress::Done(std::mem::take(reply))),
+        }
     }
 
     pub(super) const fn paused_until(&self) -> Option<Instant> {
         match self {
-            Self::Timer(TimerOperation::Pause { until }) => Some(*until),
+            Self::Timer(timer) => timer.paused_until(),
             _ => None,
         }
     }
+}
+
+/// Does the follow-ups that the last step has left, in their order.
+pub(super) fn complete_follow_ups(runner: &mut StepRunner) -> Result<(), StepStop> {
+    while let Some(mut next) = runner.change().next_follow_up() {
+        match follow_up_step(runner, &mut next) {
+            Ok(Progress::Done(())) => {}
+            Ok(Progress::Continue) => runner.change().follow_up_first(next),
+            Err(stop) => {
+                runner.change().follow_up_first(next);
+                return Err(stop);
+            }
+        }
+    }
+    Ok(())
+}
+
+fn follow_up_step(runner: &mut StepRunner, work: &mut FollowUp) -> Result<Progress<()>, StepStop> {
+    match work {
+        FollowUp::JoinKey(work) => runner.run(work),
+        FollowUp::LeaveKey(work) => runner.run(work),
+        FollowUp::UnblockJobs(work) => runner.run(work),
+        FollowUp::SetAside(work) => runner.run(work),
+        FollowUp::FreeOnce(work) => runner.run(work),
+        FollowUp::FreeUnique(work) => runner.run(work),
+        FollowUp::PagePass(work) => runner.run(work),
+        FollowUp::WriteIndex => runner.run(&mut WriteIndex),
+        FollowUp::Flush => {
+            runner.change().write_ready_rows();
+            Ok(Progress::Done(()))
+        }
+        FollowUp::ResetIndex => {
+            let txn = runner.change();
+            indexing::reset(&mut txn.record);
+            txn.unindexed = None;
+            Ok(Progress::Done(()))
+        }
+    }
+}
+
+/// Has a preparation done before the step that needs it runs again.
+pub(super) fn prepare(txn: &mut QueueTxn, preparation: ReadPreparation) {
+    txn.follow_up_first(match preparation {
+        ReadPreparation::Flush => FollowUp::Flush,
+        ReadPreparation::ResetIndex => FollowUp::ResetIndex,
+        ReadPreparation::SearchUnindexed => FollowUp::PagePass(PagePass::SearchUnindexed),
+    });
+}
+
+fn run(
+    runner: &mut StepRunner,
+    work: &mut impl QueueStep<Reply: Serialize>,
+) -> Result<Progress<Bytes>, StepStop> {
+    Ok(runner.run(work)?.map(|reply| encode(&reply)))
+}
+
+fn query<T: Serialize>(
+    runner: &mut StepRunner,
+    read: impl Fn(&TxnReader<'_>) -> Result<T, StepStop>,
+) -> Result<Progress<Bytes>, StepStop> {
+    Ok(Progress::Done(encode(&runner.query(read)?)))
 }

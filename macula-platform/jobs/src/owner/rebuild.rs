@@ -1,6 +1,6 @@
 //! Rebuild of a queue from the rows that can be decoded.
 //!
-//! An undecodable row does not tell how many jobs it had, or which keys they held. So the rebuild derives the counts, the
+//! An undecodable row does not tell how many jobs it had, or which keys they had. So the rebuild derives the counts, the
 //! cursors and the rows of the keys from all other jobs. One commit takes a limited number of rows. Each request therefore
 //! reads the whole queue and corrects as much as fits, and the operator's node repeats it until nothing is left.
 
@@ -8,14 +8,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
+use macula_platform_entity::{Error, RowPage};
 
-use super::indexing;
-use super::sections;
-use super::senders;
-use super::txn::{JobMove, QueueTxn, ReadyWindow, lower_to};
-use super::view::MissingRows;
+use super::follow_up::{PagePass, UnblockJobs};
+use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::txn::{QueueTxn, lower_to};
+use super::view::TableRange;
+use super::window::ReadyWindow;
+use super::{indexing, sections, senders};
 use crate::record::QueueRecord;
-use crate::rows::{self, JobDigest, JobEntry, JobOnceRow, KeyTurns, decode, decode_jobs, encode};
+use crate::rows::{self, JobDigest, JobEntry, JobOnceRow, KeyRow, decode, decode_jobs, encode};
 use crate::status::JobState;
 use crate::waits::RetryCount;
 use crate::wire::RebuildReply;
@@ -38,19 +40,16 @@ enum RebuildStage {
         from: Option<String>,
     },
     Delete,
-    Reload,
     /// Corrects the rows of keys, as far as the commit takes them. If it takes any, no undecodable row is left.
     CorrectUnique,
-    CorrectTurns,
-    /// Begins the index with the rest of the commit. The timer completes it.
-    Index(RebuildReply),
+    CorrectKeys,
 }
 
 /// Content of a queue beside its counts.
 #[derive(Default)]
 struct QueueSurvey {
     undecodable: BTreeSet<String>,
-    turns: BTreeMap<String, SurveyedKey<KeyTurns>>,
+    keys: BTreeMap<String, SurveyedKey<KeyRow>>,
     unique: BTreeMap<String, SurveyedKey<Option<u64>>>,
     /// Row in the index of expiries for each row of `once`.
     expiries: BTreeMap<String, String>,
@@ -81,48 +80,6 @@ impl RebuildOperation {
         Self { survey: QueueSurvey::default(), deleted: 0, stage }
     }
 
-    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<RebuildReply>, MissingRows> {
-        match &mut self.stage {
-            RebuildStage::Survey { prefixes, from } => {
-                if let Some(prefix) = prefixes.front() {
-                    *from = self.survey.add_page(txn, prefix, from.as_ref().unwrap_or(prefix))?;
-                    if from.is_none() {
-                        prefixes.pop_front();
-                    }
-                } else {
-                    self.stage = RebuildStage::Delete;
-                }
-            }
-            RebuildStage::Delete => {
-                self.deleted = self.survey.delete_undecodable(txn);
-                // The window may have passed over rows that only this release can decode.
-                txn.window = ReadyWindow::default();
-                self.stage = RebuildStage::Reload;
-            }
-            RebuildStage::Reload => {
-                txn.load()?;
-                self.stage = RebuildStage::CorrectUnique;
-            }
-            RebuildStage::CorrectUnique => {
-                for (key, SurveyedKey { stored, derived }) in mem::take(&mut self.survey.unique) {
-                    if stored != derived && txn.has_capacity() {
-                        txn.rows.set(rows::unique(&key), derived.as_ref().map(encode));
-                    }
-                }
-                self.stage = RebuildStage::CorrectTurns;
-            }
-            RebuildStage::CorrectTurns => match self.survey.turns.pop_first() {
-                Some((key, turns)) => correct_turns(txn, key, turns),
-                None => self.stage = RebuildStage::Index(self.reply(txn)),
-            },
-            RebuildStage::Index(reply) => {
-                indexing::build(txn)?;
-                return Ok(Some(mem::take(reply)));
-            }
-        }
-        Ok(None)
-    }
-
     fn reply(&self, txn: &mut QueueTxn) -> RebuildReply {
         // The warning stays if the operator's node does not get to the end.
         let has_more = !txn.has_capacity();
@@ -133,28 +90,75 @@ impl RebuildOperation {
     }
 }
 
-impl QueueSurvey {
-    /// Counts the rows of a page, and returns the key from which the next page begins.
-    fn add_page(
+impl QueueStep for RebuildOperation {
+    /// Next page of the survey; `None` after the last one.
+    type Read = Option<RowPage>;
+    type Reply = RebuildReply;
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<Option<RowPage>, StepStop> {
+        let RebuildStage::Survey { prefixes, from } = &self.stage else { return Ok(None) };
+        let Some(prefix) = prefixes.front() else { return Ok(None) };
+        txn.page(TableRange::new(prefix, from.as_ref().unwrap_or(prefix), PAGE_ROWS)).map(Some)
+    }
+
+    fn change(
         &mut self,
         txn: &mut QueueTxn,
-        prefix: &str,
-        from: &str,
-    ) -> Result<Option<String>, MissingRows> {
-        let page = txn.rows.range(prefix, from, PAGE_ROWS)?;
+        page: Option<RowPage>,
+    ) -> Result<Progress<RebuildReply>, Error> {
+        match &mut self.stage {
+            RebuildStage::Survey { prefixes, from } => match page {
+                Some(page) => {
+                    self.survey.add_page(&mut txn.record, &page);
+                    *from = rows::after_page(&page);
+                    if from.is_none() {
+                        prefixes.pop_front();
+                    }
+                }
+                None => self.stage = RebuildStage::Delete,
+            },
+            RebuildStage::Delete => {
+                self.deleted = self.survey.delete_undecodable(txn);
+                // The window may have passed over rows that only this release can decode.
+                txn.window = ReadyWindow::default();
+                txn.flush();
+                self.stage = RebuildStage::CorrectUnique;
+            }
+            RebuildStage::CorrectUnique => {
+                for (key, SurveyedKey { stored, derived }) in mem::take(&mut self.survey.unique) {
+                    if stored != derived && txn.has_capacity() {
+                        txn.set_row(rows::unique(&key), derived.as_ref().map(encode));
+                    }
+                }
+                self.stage = RebuildStage::CorrectKeys;
+            }
+            RebuildStage::CorrectKeys => {
+                let Some((key, row)) = self.survey.keys.pop_first() else {
+                    // The index begins with the rest of the commit. The timer completes it.
+                    txn.follow_up(PagePass::BuildIndex);
+                    return Ok(Progress::Done(self.reply(txn)));
+                };
+                correct_key(txn, key, row);
+            }
+        }
+        Ok(Progress::Continue)
+    }
+}
+
+impl QueueSurvey {
+    fn add_page(&mut self, record: &mut QueueRecord, page: &RowPage) {
         for (row, value) in &page.rows {
-            if self.add_row(&mut txn.record, row, value).is_none() {
+            if self.add_row(record, row, value).is_none() {
                 self.undecodable.insert(row.clone());
             }
         }
-        Ok(rows::after_page(&page))
     }
 
     /// Counts a row. Returns `None` if the row cannot be decoded, or its table is unknown.
     fn add_row(&mut self, record: &mut QueueRecord, row: &str, value: &[u8]) -> Option<()> {
-        if let Some(key) = row.strip_prefix(rows::TURNS) {
-            let stored = KeyTurns::decode(row, value).ok()?;
-            self.turns.entry(key.to_owned()).or_default().stored = stored;
+        if let Some(key) = row.strip_prefix(rows::KEY) {
+            let stored = KeyRow::decode(row, value).ok()?;
+            self.keys.entry(key.to_owned()).or_default().stored = stored;
         } else if let Some(key) = row.strip_prefix(rows::UNIQUE) {
             let stored = decode(row, value).ok()?;
             self.unique.entry(key.to_owned()).or_default().stored = Some(stored);
@@ -192,15 +196,15 @@ impl QueueSurvey {
         }
 
         let Some(key) = job.key else { return };
-        let turns = &mut self.turns.entry(key).or_default().derived;
+        let derived = &mut self.keys.entry(key).or_default().derived;
         if state != JobState::Blocked {
-            turns.active += 1;
+            derived.active += 1;
         } else if let Some(number) = rows::blocked_number(row) {
             // The rows of a key are read in the order of their numbers.
-            if turns.first == turns.end {
-                turns.first = number;
+            if derived.first == derived.end {
+                derived.first = number;
             }
-            turns.end = number.saturating_add(1);
+            derived.end = number.saturating_add(1);
         }
     }
 
@@ -211,21 +215,21 @@ impl QueueSurvey {
             if !txn.has_capacity() {
                 break;
             }
-            tracing::info!(queue = txn.name, row, "deleting an undecodable row of a queue");
+            tracing::info!(queue = txn.name(), row, "deleting an undecodable row of a queue");
             deleted += 1;
 
             // A row of the index only loses its digest, because its key of `once` still has to expire.
-            txn.rows.set(row.clone(), row.starts_with(rows::EXPIRY).then(Bytes::new));
+            txn.set_row(row.clone(), row.starts_with(rows::EXPIRY).then(Bytes::new));
             // The expiry of a deleted key would end the next use of that key too early.
             if let Some(expiry) = self.expiries.get(row) {
-                txn.rows.set(expiry.clone(), None);
+                txn.set_row(expiry.clone(), None);
             }
         }
         deleted
     }
 }
 
-fn correct_turns(txn: &mut QueueTxn, key: String, surveyed: SurveyedKey<KeyTurns>) {
+fn correct_key(txn: &mut QueueTxn, key: String, surveyed: SurveyedKey<KeyRow>) {
     let SurveyedKey { stored, derived } = surveyed;
 
     // The stored range may be wider, because an operator can delete blocked jobs.
@@ -233,8 +237,8 @@ fn correct_turns(txn: &mut QueueTxn, key: String, surveyed: SurveyedKey<KeyTurns
         || (stored.first <= derived.first && derived.end <= stored.end);
     let is_right = covers_blocked && stored.active == derived.active && stored.active > 0;
     if !is_right && txn.has_capacity() {
-        let turns = KeyTurns { unknown: stored.unknown, ..derived };
-        txn.moves.push_back(JobMove::GiveTurns { key, turns, active_max: 1 });
+        let row = KeyRow { unknown: stored.unknown, ..derived };
+        txn.follow_up(UnblockJobs { key, row, active_max: 1 });
     }
 }
 

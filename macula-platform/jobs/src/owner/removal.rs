@@ -19,12 +19,13 @@ const REPEAT_TIME: Duration = DECLARE_INTERVAL.saturating_mul(3);
 
 /// Removes a queue that has no rows. `has_nodes` is false if no node runs that could repeat an option.
 pub(super) fn begin(txn: &mut QueueTxn, has_nodes: bool) {
-    let record = &mut txn.record;
-    if !has_nodes || record.options == QueueOptions::default() {
-        txn.actions.expire(Some(Duration::ZERO));
+    if !has_nodes || txn.record.options == QueueOptions::default() {
+        txn.delete_queue();
         return;
     }
 
+    let until_ms = txn.now_ms() + millis(REPEAT_TIME);
+    let record = &mut txn.record;
     record.option_sources.clear();
     record.schedules.clear();
     record.unconfirmed.clear();
@@ -33,26 +34,27 @@ pub(super) fn begin(txn: &mut QueueTxn, has_nodes: bool) {
     record.undecodable = None;
     record.retention.dropped = None;
 
-    let until_ms = txn.now_ms + millis(REPEAT_TIME);
     record.removal = Some(QueueRemoval { until_ms, version: Some(record.version) });
 }
 
 /// Ends a removal whose time is over.
 pub(super) fn finish(txn: &mut QueueTxn) {
-    let now_ms = txn.now_ms;
-    let Some(removal) = txn.record.removal.as_mut().filter(|it| it.until_ms <= now_ms) else {
+    let now_ms = txn.now_ms();
+    let saves_space = txn.saves_space();
+    let Some(removal) = &mut txn.record.removal else { return };
+    if now_ms < removal.until_ms {
         return;
-    };
+    }
 
     // Nodes could not reach an owner that did not run. In a full store, their repetitions leave no sources.
     let is_late = now_ms > removal.until_ms + millis(DECLARE_INTERVAL);
-    if is_late || txn.saves_space {
+    if is_late || saves_space {
         removal.until_ms = now_ms + millis(REPEAT_TIME);
         return;
     }
 
     if txn.record.is_removed() && check_removable(txn).is_ok() {
-        txn.actions.expire(Some(Duration::ZERO));
+        txn.delete_queue();
     }
 
     let record = &mut txn.record;

@@ -4,8 +4,9 @@ use macula_platform_entity::Error;
 
 use super::lifecycle::{admit, cancel};
 use super::losses::LOST;
-use super::txn::QueueTxn;
-use super::view::StepStop;
+use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::txn::{FoundJob, QueueTxn};
+use super::view::TableRange;
 use super::{removal, retention};
 use crate::history::{JobHistory, JobHistoryEntry, JobHistoryKind};
 use crate::rows::{self, BLOCKED, JOB_TABLES, JobEntry, JobFailures, READY, decode_jobs};
@@ -19,7 +20,7 @@ const NO_TEXT: &str = "the error is empty, or had no space in the store: see the
 
 /// Reads a page of the jobs after a cursor.
 pub(super) fn list(
-    txn: &mut QueueTxn,
+    txn: &TxnReader<'_>,
     state: JobState,
     after: &str,
     max: usize,
@@ -39,7 +40,7 @@ pub(super) fn list(
         Some(row) if lists_running => rows::numbered(READY, row),
         _ => after.row.clone(),
     };
-    let read = txn.rows.range(table, &from, max.clamp(1, PAGE_ROWS) + 1)?;
+    let read = txn.page(TableRange::new(table, &from, max.clamp(1, PAGE_ROWS) + 1))?;
 
     let mut jobs = Vec::new();
     let mut last = after.clone();
@@ -64,8 +65,7 @@ pub(super) fn list(
             }
 
             last = position;
-            let is_running =
-                table == READY && txn.window.get(row, job.id).is_some_and(|job| job.is_claimed);
+            let is_running = table == READY && txn.window.is_claimed(row, job.id);
             if is_running == lists_running {
                 jobs.push(stored(txn, state, key.clone(), job));
             }
@@ -109,7 +109,7 @@ pub(super) fn stored(txn: &QueueTxn, state: JobState, row: String, job: JobEntry
     let last_node = if has_ended { job.node.as_deref().copied() } else { None };
 
     StoredJob {
-        id: rows::job_id(&txn.name, job.id),
+        id: rows::job_id(txn.name(), job.id),
         state,
         attempts: job.attempts(),
         error: error.map(str::to_owned),
@@ -138,39 +138,60 @@ pub(super) struct ChangeOperation {
     progress: JobChangeReply,
 }
 
+/// Next step of such a change.
+pub(super) enum ChangeStep {
+    Apply(Box<FoundJob>),
+    /// The job has moved, or the repair does not apply to it.
+    Skip,
+    /// The list has ended, or the commit is full.
+    End,
+}
+
 impl ChangeOperation {
     pub(super) fn new(repair: JobRepair, jobs: Vec<JobPosition>) -> Self {
         Self { repair, jobs, progress: JobChangeReply::default() }
     }
+}
 
-    pub(super) fn step(&mut self, txn: &mut QueueTxn) -> Result<Option<JobChangeReply>, StepStop> {
-        let Some(position) = self.jobs.get(self.progress.seen) else {
-            return Ok(Some(self.progress));
-        };
-        let Some(state) = rows::state_of(&position.row) else { return Ok(Some(self.progress)) };
-        if !txn.has_capacity() {
-            return Ok(Some(self.progress));
+impl QueueStep for ChangeOperation {
+    type Read = ChangeStep;
+    type Reply = JobChangeReply;
+
+    fn read(&self, txn: &TxnReader<'_>) -> Result<ChangeStep, StepStop> {
+        let Some(position) = self.jobs.get(self.progress.seen) else { return Ok(ChangeStep::End) };
+        if rows::state_of(&position.row).is_none() || !txn.has_capacity() {
+            return Ok(ChangeStep::End);
         }
 
-        let is_wanted = |job: &JobEntry| {
-            job.id == position.job && self.repair.refusal(state, job.failures.is_reported).is_none()
+        let Some(found) = txn.find_job(&position.row, position.job)? else {
+            return Ok(ChangeStep::Skip);
         };
-        if let Some(job) = txn.take(state, &position.row, is_wanted)? {
-            apply(txn, self.repair, state, job)?;
-            self.progress.changed += 1;
+        let refusal = self.repair.refusal(found.state(), found.job().failures.is_reported);
+        Ok(if refusal.is_none() { ChangeStep::Apply(Box::new(found)) } else { ChangeStep::Skip })
+    }
+
+    fn change(
+        &mut self,
+        txn: &mut QueueTxn,
+        step: ChangeStep,
+    ) -> Result<Progress<JobChangeReply>, Error> {
+        match step {
+            ChangeStep::Apply(found) => {
+                apply(txn, self.repair, *found)?;
+                self.progress.changed += 1;
+            }
+            ChangeStep::Skip => {}
+            ChangeStep::End => return Ok(Progress::Done(self.progress)),
         }
         self.progress.seen += 1;
-        Ok(None)
+        Ok(Progress::Continue)
     }
 }
 
-/// Changes a job that was taken from its row.
-pub(super) fn apply(
-    txn: &mut QueueTxn,
-    repair: JobRepair,
-    state: JobState,
-    job: JobEntry,
-) -> Result<(), Error> {
+/// Takes a job from its row, and changes it.
+pub(super) fn apply(txn: &mut QueueTxn, repair: JobRepair, found: FoundJob) -> Result<(), Error> {
+    let state = found.state();
+    let job = txn.take(found);
     match repair {
         JobRepair::Retry => retry(txn, state, job),
         JobRepair::Delete => {
@@ -183,17 +204,20 @@ pub(super) fn apply(
 }
 
 fn retry(txn: &mut QueueTxn, state: JobState, mut job: JobEntry) {
-    if !txn.saves_space {
-        job.history.push(JobHistoryEntry::new(txn.now_ms, JobHistoryKind::Retried, None, None));
+    if !txn.saves_space() {
+        job.history.push(JobHistoryEntry::new(txn.now_ms(), JobHistoryKind::Retried, None, None));
     }
 
     if state == JobState::Delayed {
-        // A delayed job still has its key's turn.
+        // A delayed job is still active for its key.
         txn.place(JobEntry { due_ms: None, ..job });
     } else {
         // A dead letter begins again as a new job, whose admission counts its size.
         txn.record.bytes = txn.record.bytes.saturating_sub(job.len() as u64);
-        admit(txn, JobEntry { due_ms: Some(txn.now_ms), failures: JobFailures::default(), ..job });
+        admit(
+            txn,
+            JobEntry { due_ms: Some(txn.now_ms()), failures: JobFailures::default(), ..job },
+        );
     }
 }
 
@@ -202,7 +226,7 @@ pub(super) fn remove(txn: &mut QueueTxn, has_nodes: bool) -> Result<(), Error> {
     if retention::has_rows(&txn.record) {
         return Err(Error::Conflict(format!(
             "the queue {:?} still has results or an index: try again",
-            txn.name
+            txn.name()
         )));
     }
 
@@ -215,20 +239,20 @@ pub(super) fn check_removable(txn: &QueueTxn) -> Result<(), Error> {
     if !txn.record.unreadable_rows().is_empty() {
         return Err(Error::Conflict(format!(
             "the queue {:?} has rows that cannot be decoded: see `macula job rebuild --help`",
-            txn.name
+            txn.name()
         )));
     }
     if txn.record.bytes > 0 || txn.record.next_expiry.is_some() {
         return Err(Error::Conflict(format!(
             "the queue {:?} still has jobs, keys of `once` or recent cancellations: delete the jobs, and wait for `once_ttl`, \
              and for 10 minutes after a cancellation by an entity",
-            txn.name
+            txn.name()
         )));
     }
     if !txn.record.erasures.is_empty() {
         return Err(Error::Conflict(format!(
             "the queue {:?} still has to confirm the deletion of entities: try again in a moment",
-            txn.name
+            txn.name()
         )));
     }
     Ok(())

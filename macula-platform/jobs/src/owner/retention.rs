@@ -5,11 +5,14 @@
 use std::mem;
 
 use bytes::Bytes;
+use macula_platform_entity::RowPage;
 
+use super::follow_up::PagePass;
 use super::indexing;
 use super::lifecycle::{self, JobEnd};
-use super::txn::{QueueTxn, ROW_KEY_LEN, ROW_LEN, lower_to};
-use super::view::MissingRows;
+use super::txn::{QueueTxn, ROW_KEY_LEN, lower_to};
+use super::view::TableRange;
+use super::window::ROW_LEN;
 use crate::limits::REQUEST_ROWS;
 use crate::record::QueueRecord;
 use crate::rows::{self, DEAD, JobEntry, KeptResult, RESULT, decode_jobs, encode_jobs};
@@ -23,46 +26,33 @@ const SWEEP_INTERVAL_MIN_MS: u64 = 1_000;
 
 const PAGE_ROWS: usize = 64;
 
-/// Deletion of some results and stale pages of the index, in a queue that is emptied.
-pub(super) enum PurgeOperation {
-    Results,
-    /// The pass deletes the stale pages, and may find results that the record does not know.
-    Index,
-}
-
-impl PurgeOperation {
-    pub(super) const fn new(record: &QueueRecord) -> Self {
-        if record.retention.next_result.is_some() { Self::Results } else { Self::Index }
-    }
-
-    /// Returns true if more may be left.
-    pub(super) fn step(&self, txn: &mut QueueTxn) -> Result<bool, MissingRows> {
-        match self {
-            Self::Results => expire_results(txn, u64::MAX)?,
-            Self::Index => indexing::build(txn)?,
-        }
-        Ok(has_rows(&txn.record))
+/// Has some results or stale pages of the index deleted, in a queue that is emptied.
+pub(super) fn purge(txn: &mut QueueTxn) {
+    if txn.record.retention.next_result.is_some() {
+        txn.follow_up(PagePass::ExpireResults { by_ms: u64::MAX });
+    } else {
+        // The pass deletes the stale pages, and may find results that the record does not know.
+        txn.follow_up(PagePass::BuildIndex);
     }
 }
 
 /// Keeps the result of a job, if the queue has a `result_ttl`.
 pub(super) fn keep(txn: &mut QueueTxn, job: JobEntry, result: KeptResult) {
-    let is_wanted = txn.record.options.result_ttl_ms > 0 && txn.record.erasures.of(&job).is_none();
-    if !is_wanted || !txn.keeps_results {
+    if !txn.keeps_results() || txn.record.erasures.of(&job).is_some() {
         return;
     }
 
     // The end of a job has to free space.
-    if txn.saves_space {
-        let until_ms = txn.now_ms.saturating_add(txn.record.options.result_ttl_ms);
-        txn.record.retention.note_dropped(job.id, until_ms, txn.now_ms);
+    if txn.saves_space() {
+        let until_ms = txn.now_ms().saturating_add(txn.record.options.result_ttl_ms);
+        txn.record.retention.note_dropped(job.id, until_ms, txn.now_ms());
         return;
     }
 
     let has_output = result.output.is_some();
     let job = JobEntry {
         body: Bytes::new(),
-        due_ms: Some(txn.now_ms),
+        due_ms: Some(txn.now_ms()),
         once: None,
         result: Some(Box::new(result)),
         unknown: rows::UnknownFields::default(),
@@ -72,7 +62,8 @@ pub(super) fn keep(txn: &mut QueueTxn, job: JobEntry, result: KeptResult) {
     // A worker repeats a pull that a quota refuses. An operator could not repeat a deletion, so its short result is free.
     let len = job.encoded_len();
     if has_output {
-        txn.added_len += len + if txn.results.jobs.is_empty() { ROW_KEY_LEN } else { 0 };
+        let key_len = if txn.results.jobs.is_empty() { ROW_KEY_LEN } else { 0 };
+        txn.count_added(len + key_len);
     }
 
     txn.results.len += len;
@@ -88,25 +79,28 @@ pub(super) fn write_results(txn: &mut QueueTxn) {
     let Some(first) = jobs.first() else { return };
 
     // Results that expire in the same second share a commit. A job ends once, so its number makes the key unique.
-    let until_s = txn.now_ms.saturating_add(txn.record.options.result_ttl_ms).div_ceil(1_000);
+    let until_s = txn.now_ms().saturating_add(txn.record.options.result_ttl_ms).div_ceil(1_000);
     let row = format!("{RESULT}{:016x}-{:016x}", until_s.saturating_mul(1_000), first.id);
     lower_to(&mut txn.record.retention.next_result, &row);
     txn.record.index.insert(&row, jobs.iter().map(|job| job.id));
     replace_row(txn, &row, 0, &jobs);
 }
 
-/// Deletes the first results: those that expire by a time, and those beyond the size of the queue.
-pub(super) fn expire_results(txn: &mut QueueTxn, by_ms: u64) -> Result<(), MissingRows> {
-    let can_take = |txn: &QueueTxn, row: &str| {
-        txn.has_capacity() && (rows::number_of(row) <= by_ms || has_too_many_results(&txn.record))
-    };
-    let cursor = txn.record.retention.next_result.clone();
-    let Some(from) = cursor.filter(|from| can_take(txn, from)) else { return Ok(()) };
+/// Returns the first results, if any expire by a time or are beyond the size of the queue.
+pub(super) fn expired_range(txn: &QueueTxn, by_ms: u64) -> Option<TableRange> {
+    let from = txn.record.retention.next_result.as_deref()?;
+    can_expire(txn, from, by_ms).then(|| TableRange::new(RESULT, from, REQUEST_ROWS))
+}
 
-    let page = txn.rows.range(RESULT, &from, REQUEST_ROWS)?;
+fn can_expire(txn: &QueueTxn, row: &str, by_ms: u64) -> bool {
+    txn.has_capacity() && (rows::number_of(row) <= by_ms || has_too_many_results(&txn.record))
+}
+
+/// Deletes such results from a page.
+pub(super) fn expire_results(txn: &mut QueueTxn, page: RowPage, by_ms: u64) {
     txn.record.retention.next_result = rows::after_page(&page);
     for (row, value) in page.rows {
-        if !can_take(txn, &row) {
+        if !can_expire(txn, &row, by_ms) {
             txn.record.retention.next_result = Some(row);
             break;
         }
@@ -117,7 +111,7 @@ pub(super) fn expire_results(txn: &mut QueueTxn, by_ms: u64) -> Result<(), Missi
             for job in jobs {
                 txn.record.index.remove(job.id);
                 if until_ms > by_ms {
-                    txn.record.retention.note_dropped(job.id, until_ms, txn.now_ms);
+                    txn.record.retention.note_dropped(job.id, until_ms, txn.now_ms());
                 }
             }
         } else {
@@ -126,20 +120,20 @@ pub(super) fn expire_results(txn: &mut QueueTxn, by_ms: u64) -> Result<(), Missi
             indexing::reset(&mut txn.record);
         }
     }
-    Ok(())
+}
+
+/// Returns the results in which a deletion looks for those of its entities; `None` if the queue has no results.
+pub(super) fn erased_range(record: &QueueRecord, from: &str) -> Option<TableRange> {
+    // Until the index is complete, the record may not know of the results.
+    let may_have_results = record.retention.next_result.is_some() || record.index.cursor.is_some();
+    may_have_results.then(|| TableRange::new(RESULT, from, PAGE_ROWS))
 }
 
 /// Removes the results of deleted entities from a page. Returns the cursor of the next page.
-pub(super) fn erase_results(txn: &mut QueueTxn, from: &str) -> Result<Option<String>, MissingRows> {
-    // Until the index is complete, the record may not know of the results.
-    if txn.record.retention.next_result.is_none() && txn.record.index.cursor.is_none() {
-        return Ok(None);
-    }
-
-    let page = txn.rows.range(RESULT, from, PAGE_ROWS)?;
+pub(super) fn erase_results(txn: &mut QueueTxn, page: &RowPage) -> Option<String> {
     for (row, value) in &page.rows {
         if !txn.has_capacity() {
-            return Ok(Some(row.clone()));
+            return Some(row.clone());
         }
 
         let jobs = txn.decode(row, value, decode_jobs).unwrap_or_default();
@@ -152,7 +146,7 @@ pub(super) fn erase_results(txn: &mut QueueTxn, from: &str) -> Result<Option<Str
             txn.record.index.remove(job.id);
         }
     }
-    Ok(rows::after_page(&page))
+    rows::after_page(page)
 }
 
 /// Returns true if a queue without jobs may still have results or pages of the index.
@@ -160,23 +154,26 @@ pub(super) fn has_rows(record: &QueueRecord) -> bool {
     record.retention.next_result.is_some() || record.index.has_work()
 }
 
-/// Deletes the expired dead letters of one page. Their keys lack the time of their end, so a sweep reads them all.
-pub(super) fn sweep_dead(txn: &mut QueueTxn) -> Result<(), MissingRows> {
-    let is_due = sweep_ms(&txn.record).is_some_and(|due_ms| due_ms <= txn.now_ms);
-    if !is_due {
-        return Ok(());
-    }
-    let Some(ttl_ms) = txn.record.options.dead_ttl_ms else { return Ok(()) };
+/// Returns the next dead letters, if a sweep runs or is due. Their keys lack the time of their end, so a sweep reads them all.
+pub(super) fn dead_range(txn: &QueueTxn) -> Option<TableRange> {
+    let is_due = sweep_ms(&txn.record)? <= txn.now_ms();
+    let from = txn.record.retention.dead_cursor.as_deref().unwrap_or(DEAD);
+    is_due.then(|| TableRange::new(DEAD, from, PAGE_ROWS))
+}
+
+/// Deletes the expired dead letters of a page.
+pub(super) fn sweep_dead(txn: &mut QueueTxn, page: RowPage) {
+    debug_assert!(txn.record.options.dead_ttl_ms.is_some(), "a sweep runs without a `dead_ttl`");
+    let ttl_ms = txn.record.options.dead_ttl_ms.unwrap_or(u64::MAX);
+    let now_ms = txn.now_ms();
 
     let retention = &mut txn.record.retention;
-    let page = txn.rows.range(DEAD, retention.dead_cursor.as_deref().unwrap_or(DEAD), PAGE_ROWS)?;
     if retention.dead_cursor.is_none() {
-        // This bound also holds for the dead letters that appear behind the cursor.
-        retention.dead_since_ms = txn.now_ms;
+        // This bound is also true for the dead letters that appear behind the cursor.
+        retention.dead_since_ms = now_ms;
     }
     retention.dead_cursor = rows::after_page(&page);
 
-    let now_ms = txn.now_ms;
     let ended_ms = |job: &JobEntry| job.due_ms.unwrap_or(job.at_ms);
     for (row, value) in page.rows {
         if !txn.has_capacity() {
@@ -198,7 +195,6 @@ pub(super) fn sweep_dead(txn: &mut QueueTxn) -> Result<(), MissingRows> {
             lifecycle::end(txn, JobState::Dead, job, JobEnd::Failed);
         }
     }
-    Ok(())
 }
 
 /// Returns the time at which the timer has to delete results or dead letters.
@@ -206,7 +202,7 @@ pub(super) fn due_ms(record: &QueueRecord, now_ms: u64) -> Option<u64> {
     let expiry_ms = |row| if has_too_many_results(record) { 0 } else { rows::number_of(row) };
     let results_ms = record.retention.next_result.as_deref().map(expiry_ms);
 
-    // With the current time, this work takes turns with the messages of entities.
+    // With the current time, this work alternates with the messages of entities.
     results_ms.into_iter().chain(sweep_ms(record)).min().map(|due_ms| due_ms.max(now_ms))
 }
 
@@ -235,6 +231,6 @@ fn replace_row(txn: &mut QueueTxn, row: &str, stored_len: usize, jobs: &[JobEntr
         let sum = &mut txn.record.retention.results_len;
         *sum = sum.saturating_sub(stored_len as u64) + value.as_ref().map_or(0, Bytes::len) as u64;
     }
-    txn.freed_len += stored_len;
-    txn.rows.set(row.to_owned(), value);
+    txn.count_freed(stored_len);
+    txn.set_row(row.to_owned(), value);
 }

@@ -3,9 +3,11 @@
 //! Each write of a row notes the senders of its jobs. After an owner that has not done so, a pass reads all rows. That pass
 //! misses no job, because a job that moves behind the cursor is written. The kinds are forgotten when the queue is empty.
 
+use macula_platform_entity::RowPage;
+
 use super::indexing;
+use super::step::Progress;
 use super::txn::QueueTxn;
-use super::view::MissingRows;
 use crate::record::{QueueRecord, QueueSenders};
 use crate::rows::{self, RESULT, decode_jobs};
 
@@ -21,22 +23,14 @@ pub(super) fn reset(record: &mut QueueRecord) {
     record.senders.cursor = Some(RESULT.to_owned());
 }
 
-/// Goes on with the pass, up to the end of the first page that has more rows behind it.
-pub(super) fn collect(txn: &mut QueueTxn) -> Result<(), MissingRows> {
-    while let Some(cursor) = txn.record.senders.cursor.clone() {
-        let page = indexing::read_from(txn, &cursor)?;
-        for (row, value) in &page.rows {
-            let jobs = txn.decode(row, value, decode_jobs).unwrap_or_default();
-            txn.note_senders(&jobs);
-        }
-
-        if let Some(next) = rows::after_page(&page) {
-            txn.record.senders.cursor = Some(next);
-            break;
-        }
-        txn.record.senders.cursor = indexing::next_table(&cursor);
+/// Notes the senders of a page. A request goes on up to the end of the first page that has more rows behind it.
+pub(super) fn collect(txn: &mut QueueTxn, page: &RowPage) -> Progress<()> {
+    for (row, value) in &page.rows {
+        let jobs = txn.decode(row, value, decode_jobs).unwrap_or_default();
+        txn.note_senders(&jobs);
     }
-    Ok(())
+
+    indexing::move_cursor(&mut txn.record.senders.cursor, rows::after_page(page))
 }
 
 /// Ties the senders to the rows of a commit.

@@ -17,7 +17,8 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 
 use super::cancellation::is_revoked;
-use super::txn::{NextJob, QueueTxn};
+use super::txn::QueueTxn;
+use super::window::NextJob;
 use crate::limits::{BATCH_LEN, STANDBY_TTL};
 use crate::record::{JobClaim, QueueRecord, WorkerEntry};
 use crate::status::JobState;
@@ -76,7 +77,7 @@ impl PullRivals {
         // A count that is too low must not stop the queue.
         let ready = usize::try_from(txn.record.count_of(JobState::Ready)).unwrap_or(usize::MAX);
         let unclaimed = ready.saturating_sub(txn.record.running()).max(1);
-        let startable = unclaimed.min(txn.record.capacity(txn.now_ms));
+        let startable = unclaimed.min(txn.record.capacity(txn.now_ms()));
 
         if self.waking.is_some() {
             return startable.min(usize::from(claims == 0));
@@ -155,7 +156,7 @@ impl StandbyWorkers {
     pub(super) fn reserve(&mut self, txn: &mut QueueTxn, now: Instant) {
         // A reservation that ends unused would have used up the rate.
         let has_rate = txn.record.options.rate_max.is_some();
-        if txn.record.ready_since_ms.is_none() || txn.saves_space || has_rate {
+        if txn.record.ready_since_ms.is_none() || txn.saves_space() || has_rate {
             return;
         }
 
@@ -171,7 +172,7 @@ impl StandbyWorkers {
             }
         }
 
-        let count = free_slots.min(txn.record.capacity(txn.now_ms));
+        let count = free_slots.min(txn.record.capacity(txn.now_ms()));
         let jobs: Vec<_> = txn.next_jobs().take(count).collect();
         let mut takers = Vec::with_capacity(jobs.len());
         while takers.len() < jobs.len()
@@ -243,6 +244,7 @@ impl StandbyWorker {
         self.reserved_at.get_or_insert(now);
 
         // The record gets all that the pull would write.
+        let now_ms = txn.now_ms();
         let entry = txn.record.workers.entry(id).or_insert_with(|| WorkerEntry {
             serial: self.serial,
             lease_s: self.lease_s,
@@ -250,8 +252,8 @@ impl StandbyWorker {
             ..WorkerEntry::default()
         });
         entry.claims.insert(claim);
-        entry.started_ms.insert(claim.serial, txn.now_ms);
-        txn.record.counted_ms.get_or_insert(txn.now_ms);
+        entry.started_ms.insert(claim.serial, now_ms);
+        txn.record.counted_ms.get_or_insert(now_ms);
         txn.record.overtaken = next.overtaken;
         true
     }
@@ -267,7 +269,7 @@ fn can_stand_by(txn: &QueueTxn, pull: &JobPull) -> bool {
     let is_latest = txn.record.workers.get(&pull.worker).is_none_or(|stored| {
         stored.serial <= pull.serial && stored.claims.iter().all(|it| it.serial <= pull.serial)
     });
-    let is_valid = pull.serial < u64::MAX && check_lease(&txn.name, pull.lease_s).is_ok();
+    let is_valid = pull.serial < u64::MAX && check_lease(txn.name(), pull.lease_s).is_ok();
     pull.slots > 0 && is_latest && is_valid
 }
 

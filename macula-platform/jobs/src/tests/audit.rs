@@ -9,7 +9,7 @@ use crate::JobState;
 use crate::index::groups;
 use crate::priority::Priority;
 use crate::record::QueueRecord;
-use crate::rows::{self, JobEntry, KeyTurns, decode};
+use crate::rows::{self, JobEntry, KeyRow, decode};
 
 pub(super) const RECORD: &str = "state/macula-jobs/tasks";
 pub(super) const OWN_ROWS: &str = "due/macula-jobs/rows/tasks\t";
@@ -85,7 +85,7 @@ impl Snapshot {
                     job.unique.as_deref().map(rows::unique).into_iter().chain([key.clone()]),
                 );
                 if let Some(key) = job.key.filter(|_| state != JobState::Dead) {
-                    *active.entry(rows::turns(&key)).or_default() +=
+                    *active.entry(rows::key_row(&key)).or_default() +=
                         usize::from(state != JobState::Blocked);
                 }
             }
@@ -93,7 +93,7 @@ impl Snapshot {
         }
         require!(bytes == record.bytes, "the jobs have {bytes} bytes: {record:?}");
         for (key, count) in active {
-            let turns = self.rows.get(&key).map(|row| decode::<KeyTurns>(&key, row).unwrap());
+            let turns = self.rows.get(&key).map(|row| decode::<KeyRow>(&key, row).unwrap());
             require!(
                 count > 0 && turns.as_ref().is_some_and(|it| it.active == count),
                 "{key} has {count} active jobs: {turns:?}"

@@ -309,9 +309,9 @@ impl HostEffects {
             }
             placement::Output::CheckStore(marker) => self.check_store(marker),
             placement::Output::RefreshTable => self.runtime.0.directory.refresh(),
-            placement::Output::HoldDrain(holds) => {
+            placement::Output::DelayDrain(delays) => {
                 self.drain_hold =
-                    holds.then(|| self.runtime.0.parts.drain.hold("shards of entities"));
+                    delays.then(|| self.runtime.0.parts.drain.hold("shards of entities"));
             }
             placement::Output::Stopped => self.is_stopped = true,
         }

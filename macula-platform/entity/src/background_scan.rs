@@ -80,23 +80,27 @@ impl ShardOwners {
     /// Returns the owners of a kind; `None` while a shard has no owner.
     pub(crate) fn of(table: &Arc<PlacementTable>, kind: &str) -> Option<Self> {
         let kind = table.kinds.get(kind)?;
-        if kind.claims.len() != usize::from(SHARDS) {
+        if kind.assignments.len() != usize::from(SHARDS) {
             return None;
         }
 
-        let scanner = kind.claims.get(&0)?.node;
+        let scanner = kind.assignments.get(&0)?.node;
         let version = |node| kind.hosts.get(&node).map(|host| &host.offer.version);
         Some(Self {
             table: Arc::clone(table),
             scanner,
-            revision: kind.claims.values().map(|shard| shard.created).max()?,
-            has_one_version: kind.claims.values().all(|it| version(it.node) == version(scanner)),
+            revision: kind.assignments.values().map(|shard| shard.created).max()?,
+            has_one_version: kind
+                .assignments
+                .values()
+                .all(|it| version(it.node) == version(scanner)),
         })
     }
 
     fn shards_by_owner(&self, kind: &str) -> BTreeMap<NodeId, Vec<u8>> {
         let mut shards = BTreeMap::<_, Vec<_>>::new();
-        for (number, shard) in self.table.kinds.get(kind).iter().flat_map(|kind| &kind.claims) {
+        for (number, shard) in self.table.kinds.get(kind).iter().flat_map(|kind| &kind.assignments)
+        {
             shards.entry(shard.node).or_default().push(*number);
         }
         shards

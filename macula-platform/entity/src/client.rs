@@ -21,7 +21,7 @@ use crate::error::Error;
 use crate::limits::{RETRY_WINDOW, millis};
 use crate::metrics::CALL_ERRORS;
 use crate::placement::directory::{TableView, owner_in};
-use crate::placement::table::ShardClaim;
+use crate::placement::table::ShardAssignment;
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
 use crate::turn::CALLER;
 use crate::wire::{
@@ -242,10 +242,10 @@ impl<'a> EntityClient<'a> {
             let sent = TokioClock.now();
             let owner = owner_in(&view.borrow_and_update(), &attempt.to);
             let response = match owner {
-                Ok(claim) => {
+                Ok(assignment) => {
                     let left = deadline.saturating_duration_since(sent);
                     attempt.timeout_ms = millis(left.saturating_sub(margin));
-                    self.attempt(attempt, claim, &mut view, sent, deadline).await
+                    self.attempt(attempt, assignment, &mut view, sent, deadline).await
                 }
                 Err(Error::Unavailable(reason)) => Response::Retry { reason, may_have_run: false },
                 Err(error) => Response::Refused(error),
@@ -307,7 +307,7 @@ impl<'a> EntityClient<'a> {
     fn with_cause(self, to: &EntityAddress, reason: Option<String>) -> String {
         let reported = || {
             let table = self.runtime.0.directory.view().ok()?;
-            let owner = table.claim(to.shard())?.node;
+            let owner = table.assignment(to.shard())?.node;
             table.kinds.get(to.kind())?.hosts.get(&owner)?.offer.problem.clone()
         };
         match (reason, self.runtime.0.directory.failure().or_else(reported)) {
@@ -320,7 +320,7 @@ impl<'a> EntityClient<'a> {
     async fn attempt(
         self,
         attempt: &CallAttempt,
-        claim: ShardClaim,
+        assignment: ShardAssignment,
         view: &mut watch::Receiver<TableView>,
         sent: Instant,
         deadline: Instant,
@@ -337,7 +337,7 @@ impl<'a> EntityClient<'a> {
             sleep_until(deadline.into()).await;
         };
         let has_moved =
-            |view: &TableView| owner_in(view, &attempt.to).is_ok_and(|owner| owner != claim);
+            |view: &TableView| owner_in(view, &attempt.to).is_ok_and(|owner| owner != assignment);
         let moved = async {
             let is_moved = view.changed().await.is_ok() && view.wait_for(has_moved).await.is_ok();
             tokio::time::sleep(MOVE_GRACE).await;
@@ -346,12 +346,12 @@ impl<'a> EntityClient<'a> {
 
         let reason = tokio::select! {
             biased;
-            response = batches::send_attempt(self.runtime, claim.node, attempt, deadline) => return response,
+            response = batches::send_attempt(self.runtime, assignment.node, attempt, deadline) => return response,
             true = moved => "has lost the shard",
             () = silence => "has not responded",
         };
         Response::Retry {
-            reason: format!("its owner {} {reason}", claim.node.short()),
+            reason: format!("its owner {} {reason}", assignment.node.short()),
             may_have_run: true,
         }
     }

@@ -22,7 +22,7 @@ use trials::StateTrials;
 /// Results of a host's checks of the labels of one kind.
 #[derive(Debug, Default)]
 pub(crate) struct LabelProgress {
-    /// Revision of the last claim before the last complete check.
+    /// Revision of the last assignment before the last complete check.
     pub(crate) checked: Revision,
     /// Revision of the complete labels with which the program was last compared.
     pub(crate) compared: Revision,

@@ -97,7 +97,7 @@ impl ProjectionTask {
     }
 
     fn term_in(&self, table: &PlacementTable) -> Option<ProjectionTerm> {
-        let first = table.kinds.get(&*self.kind)?.claims.get(&0)?;
+        let first = table.kinds.get(&*self.kind)?.assignments.get(&0)?;
         let (_, store) = table.marker.as_ref().filter(|_| !table.is_copying)?;
         let is_own = first.node == self.runtime.0.parts.node;
         is_own.then_some(ProjectionTerm { shard: first.created, store: *store })

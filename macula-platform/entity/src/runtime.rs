@@ -336,10 +336,10 @@ impl EntityRuntimeInternals for EntityRuntime {
 
     fn keepers_version(&self) -> u64 {
         let writes = self.0.keeper_writes.load(Ordering::Acquire);
-        let claims = self.0.directory.claims_digest(self.0.parts.node);
+        let assignments = self.0.directory.assignments_digest(self.0.parts.node);
         // Until the host has reported a shard, a read of its keepers finds none.
         let reported = self.0.reports.lock().get(SYSTEM_KIND).map_or(0, |report| report.shards);
-        claims.rotate_left(32) ^ (writes << 8) ^ reported as u64
+        assignments.rotate_left(32) ^ (writes << 8) ^ reported as u64
     }
 
     fn close(&self) {

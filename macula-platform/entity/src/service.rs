@@ -208,7 +208,7 @@ fn missed_notice(runtime: &EntityRuntime, node: NodeId, confirmed: u64) -> Respo
     }
 
     let mut notice = runtime.0.missed.lock().offer(TokioClock.now(), node, confirmed);
-    notice.claims_digest = runtime.0.directory.claims_digest(runtime.0.parts.node);
+    notice.assignments_digest = runtime.0.directory.assignments_digest(runtime.0.parts.node);
     Response::Done(Ok(encode(&notice)))
 }
 

@@ -7,13 +7,13 @@
 //! | subject | this crate | [`SystemKind`] |
 //! |---|---|---|
 //! | items | notes in the sender's record which keepers have got any | tells them from other messages |
-//! | deletion of an entity | finds its keepers, [asks them](crate::wire::erasure), and answers for an empty one without a host | reads the state of a keeper |
+//! | deletion of an entity | finds and asks its keepers, and answers for an empty one without a host | reads the state of a keeper |
 //! | deletion of a prefix | finds the keepers, and repeats each request until it has succeeded | encodes the requests |
 //! | followers, and requests to a node | checks the rights, and carries them | admits and answers them |
 //! | errors and warnings | knows the situation | has the words |
 //!
 //! Each runtime has a [`SystemKind`], also on a node that does not host the kind, because any node may delete an entity. The
-//! host needs none: it gets a turn's keepers with the outcome, and the kind's [class](crate::config::KindClass) from its name.
+//! host needs none: it gets a turn's keepers with the outcome, and the kind's class from its name.
 //! In the other direction, the system kind uses its node through [`SystemAccess`](crate::SystemAccess).
 
 use std::any::Any;

@@ -303,7 +303,8 @@ pub(crate) struct MissedNotice {
     pub(crate) number: u64,
     pub(crate) changed: Vec<EntityAddress>,
     /// Digest of the owner's shards, in its own copy of the placement.
-    pub(crate) claims_digest: u64,
+    #[serde(rename = "claims_digest")]
+    pub(crate) assignments_digest: u64,
 }
 
 /// Entities whose state is only in the memory of a host, in the order of their addresses.
@@ -335,7 +336,7 @@ pub(crate) struct LabelStatus {
     pub(crate) names: BTreeSet<String>,
     /// Version of each label.
     pub(crate) versions: BTreeMap<String, String>,
-    /// Revision of the last claim before the host's last complete check.
+    /// Revision of the last assignment before the host's last complete check.
     pub(crate) checked: u64,
 }
 
@@ -364,5 +365,27 @@ impl Response {
     /// Returns the response to an attempt that may have run.
     pub(crate) fn interrupted(reason: &str) -> Self {
         Self::Retry { reason: reason.to_owned(), may_have_run: true }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use serde::de::IgnoredAny;
+
+    use super::*;
+
+    fn names_in(value: &impl Serialize) -> Vec<String> {
+        let encoded = macula_core::wire::encode(value).unwrap();
+        let fields: BTreeMap<String, IgnoredAny> = macula_core::wire::decode(&encoded).unwrap();
+        fields.into_keys().collect()
+    }
+
+    #[test]
+    fn requests_and_notices_have_their_released_names() {
+        let keeper = EntityAddress::new(crate::SYSTEM_KIND, "mail").unwrap();
+        assert_eq!(names_in(&Request::System(keeper, Bytes::new())), ["job_output"]);
+        assert_eq!(names_in(&MissedNotice::default()), ["changed", "claims_digest", "number"]);
     }
 }

@@ -64,7 +64,7 @@ async fn keep_contact(runtime: EntityRuntime, owner: NodeId, lost: watch::Sender
             delay = RETRY_DELAY;
             continue;
         };
-        if notice.claims_digest != directory.claims_digest(owner) {
+        if notice.assignments_digest != directory.assignments_digest(owner) {
             directory.refresh();
         }
 

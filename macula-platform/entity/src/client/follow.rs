@@ -71,7 +71,7 @@ impl ViewReader {
             let began = TokioClock.now();
             let owner = owner_in(&table.borrow(), &to);
 
-            self.set_contact(owner.as_ref().ok().map(|claim| claim.node));
+            self.set_contact(owner.as_ref().ok().map(|assignment| assignment.node));
             let mut lost = self.contact.as_ref().map(|contact| contact.lost.subscribe());
             let interval = self.interval();
             self.attempt.follow_s = u16::try_from(interval.as_secs()).ok();
@@ -80,7 +80,7 @@ impl ViewReader {
             let result = tokio::select! {
                 biased;
                 // Boxed, so that an idle follower has no memory for it.
-                result = Box::pin(self.read(owner.clone().map(|claim| claim.node))) => result,
+                result = Box::pin(self.read(owner.clone().map(|assignment| assignment.node))) => result,
                 _ = table.wait_for(has_moved) => Err(no_reply(&to, "its shard moves")),
             };
 

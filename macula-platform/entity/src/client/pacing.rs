@@ -27,15 +27,15 @@ pub(super) async fn wait(
 
     let to = &attempt.to;
     let mut view = runtime.0.directory.subscribe();
-    let Ok(claim) = owner_in(&view.borrow(), to) else { return Ok(()) };
+    let Ok(assignment) = owner_in(&view.borrow(), to) else { return Ok(()) };
 
-    let key = OutboxKey { owner: claim.node, runtime: Handle::current().id() };
+    let key = OutboxKey { owner: assignment.node, runtime: Handle::current().id() };
     let late_at = until - until.saturating_duration_since(began) / 3;
     let Some(released) = runtime.0.pacers.enter(key, to.tenant_key(), late_at) else {
         return Ok(());
     };
 
-    let has_moved = |view: &TableView| owner_in(view, to).ok() != Some(claim);
+    let has_moved = |view: &TableView| owner_in(view, to).ok() != Some(assignment);
     let moved = async { view.wait_for(has_moved).await.is_ok() };
     tokio::select! {
         biased;

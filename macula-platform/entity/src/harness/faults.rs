@@ -29,7 +29,7 @@ pub struct FaultRates {
     pub store: f64,
     pub calls: f64,
     pub is_full: bool,
-    /// True if the stores claim to be partitioned, and check that the commits of hosts keep to that.
+    /// True if the stores say that they are partitioned, and check that the commits of hosts keep to that.
     pub is_partitioned: bool,
     pub loses_notifications: bool,
     pub loses_follower_notices: bool,

@@ -207,7 +207,7 @@ async fn pause(kv: &Kv, lease: LeaseId, chosen: Option<Revision>) -> Result<Revi
 async fn wait_for_owners(kv: &Kv) -> Result<PlacementTable, Error> {
     for _ in 0..OWNER_POLLS_MAX {
         let (table, _) = directory::read(kv).await?;
-        if table.kinds.values().all(|kind| kind.claims.is_empty()) {
+        if table.kinds.values().all(|kind| kind.assignments.is_empty()) {
             return Ok(table);
         }
         sleep(OWNER_POLL_INTERVAL).await;

@@ -99,12 +99,12 @@ fn kind_shards(kind: &str, table: &KindTable, labels: Vec<String>) -> KindShards
         version: host.offer.version.clone(),
         is_leaving: host.offer.is_leaving,
         problem: host.offer.problem.clone(),
-        shards: table.claims.values().filter(|claim| claim.node == *node).count(),
+        shards: table.assignments.values().filter(|assignment| assignment.node == *node).count(),
     });
     KindShards {
         kind: kind.to_owned(),
         hosts: hosts.collect(),
-        free: usize::from(SHARDS) - table.claims.len(),
+        free: usize::from(SHARDS) - table.assignments.len(),
         labels,
     }
 }
@@ -139,7 +139,8 @@ impl EntityRuntime {
     ///
     /// As [`placement`](Self::placement), and [`Error::Unavailable`] for a kind without hosts and stored data.
     pub async fn owner(&self, address: &EntityAddress) -> Result<Option<NodeId>, Error> {
-        let owner = self.read_table().await?.claim(address.shard()).map(|claim| claim.node);
+        let owner =
+            self.read_table().await?.assignment(address.shard()).map(|assignment| assignment.node);
         if owner.is_none() {
             check_known(self, address.kind()).await?;
         }
@@ -162,7 +163,7 @@ impl EntityRuntime {
             return check_known(self, address.kind()).await.map(|()| None);
         }
 
-        if let Some(owner) = table.claim(address.shard())
+        if let Some(owner) = table.assignment(address.shard())
             && let Response::Refused(Error::Failed(reason)) =
                 service::request(self, owner.node, Request::Problem(address.clone()), OWNER_TIMEOUT)
                     .await

@@ -171,7 +171,7 @@ pub(super) fn is_unhosted(table: &PlacementTable, address: &EntityAddress) -> bo
     let mut hosts =
         table.kinds.get(address.kind()).into_iter().flat_map(|kind| kind.hosts.values());
     !table.is_copying
-        && table.claim(address.shard()).is_none()
+        && table.assignment(address.shard()).is_none()
         && hosts.all(|host| host.offer.is_leaving)
 }
 

@@ -196,8 +196,8 @@ pub async fn read_states(
         for (key, row) in &page.rows {
             let address = EntityAddress::new(kind, key.strip_prefix(&states).unwrap_or(key))?;
             let is_own = table
-                .claim(address.shard())
-                .is_some_and(|claim| claim.node == runtime.0.parts.node);
+                .assignment(address.shard())
+                .is_some_and(|assignment| assignment.node == runtime.0.parts.node);
             if only_own && !is_own {
                 continue;
             }

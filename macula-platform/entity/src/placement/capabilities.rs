@@ -9,12 +9,12 @@
 //! |---|---|
 //! | a host does not begin to work, and so stops the deploy | the cluster has to upgrade to the previous release first |
 //! | a host that works goes on, and takes free shards | the outdated host would take them otherwise |
-//! | no shard of its kind moves for the balance | the outdated host would claim each shard that moves |
+//! | no shard of its kind moves for the balance | the outdated host would take each shard that moves |
 //! | its entities get no calls | that host does not know all requests |
 //! | final deletions, copies and adoptions of a store, and leases of the system kind fail | that host would not do its part |
 //! | no label of its kind counts as complete | that host withdraws no label |
 //!
-//! Nothing keeps an outdated host from claiming a free shard. But such a host cannot decode a record that it would damage.
+//! Nothing keeps an outdated host from taking a free shard. But such a host cannot decode a record that it would damage.
 
 use std::sync::Arc;
 

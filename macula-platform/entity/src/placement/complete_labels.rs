@@ -18,9 +18,9 @@ pub(crate) async fn record(
     labels: &CompleteLabels,
 ) -> Result<Option<Revision>, Error> {
     let mut txn = Txn::default();
-    for (&number, claim) in &checked.claims {
+    for (&number, assignment) in &checked.assignments {
         let key = shard_key(&ShardId { number, kind: Arc::from(kind) });
-        txn.conditions.push(TxnCondition { key, holds: Compare::CreatedAt(claim.created) });
+        txn.conditions.push(TxnCondition { key, holds: Compare::CreatedAt(assignment.created) });
     }
     txn.then.push(TxnOp::Put { key: labels_key(kind), value: encode(labels), lease: None });
 

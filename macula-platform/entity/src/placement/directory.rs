@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::capabilities::OutdatedHost;
-use super::table::{COPY_KEY, KindTable, PlacementTable, ShardClaim};
+use super::table::{COPY_KEY, KindTable, PlacementTable, ShardAssignment};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::millis;
@@ -80,11 +80,13 @@ impl PlacementDirectory {
     }
 
     /// Returns a number that changes when a node gains or loses a shard.
-    pub(crate) fn claims_digest(&self, node: NodeId) -> u64 {
+    pub(crate) fn assignments_digest(&self, node: NodeId) -> u64 {
         let Ok(table) = self.view() else { return 0 };
-        let claims = table.kinds.values().flat_map(|kind| kind.claims.values());
-        let own = claims.filter(|claim| claim.node == node);
-        own.fold(0, |digest: u64, claim| digest.wrapping_mul(31).wrapping_add(claim.created))
+        let assignments = table.kinds.values().flat_map(|kind| kind.assignments.values());
+        let own = assignments.filter(|assignment| assignment.node == node);
+        own.fold(0, |digest: u64, assignment| {
+            digest.wrapping_mul(31).wrapping_add(assignment.created)
+        })
     }
 
     /// Returns the reason why the voters do not respond to the read of the table.
@@ -104,22 +106,25 @@ impl PlacementDirectory {
     }
 }
 
-/// Returns the claim to the shard of an entity.
+/// Returns the assignment of the shard of an entity.
 ///
 /// The error for an outdated owner lets a call go on, because the keys of a host that was killed stay until its lease ends.
-pub(crate) fn owner_in(view: &TableView, address: &EntityAddress) -> Result<ShardClaim, Error> {
+pub(crate) fn owner_in(
+    view: &TableView,
+    address: &EntityAddress,
+) -> Result<ShardAssignment, Error> {
     let table = view.as_ref().map_err(Clone::clone)?;
     let shard = address.shard();
     let placed = table.kinds.get(&shard.kind);
-    let Some(claim) = placed.and_then(|placed| placed.claims.get(&shard.number)) else {
+    let Some(assignment) = placed.and_then(|placed| placed.assignments.get(&shard.number)) else {
         return Err(Error::Unavailable(no_owner(address.kind(), table)));
     };
 
-    if placed.is_some_and(|placed| placed.outdated.contains(&claim.node)) {
-        let owner = OutdatedHost { node: claim.node, kind: Arc::clone(&shard.kind) };
+    if placed.is_some_and(|placed| placed.outdated.contains(&assignment.node)) {
+        let owner = OutdatedHost { node: assignment.node, kind: Arc::clone(&shard.kind) };
         return Err(Error::Unavailable(owner.to_string()));
     }
-    Ok(*claim)
+    Ok(*assignment)
 }
 
 fn no_owner(kind: &str, table: &PlacementTable) -> String {
@@ -328,7 +333,7 @@ mod tests {
         let cluster = AccountCluster::of(1).await;
         let directory = &cluster.caller.0.directory;
         let mut view = directory.subscribe();
-        let is_placed = |kind: &KindTable| kind.claims.len() == 128;
+        let is_placed = |kind: &KindTable| kind.assignments.len() == 128;
         let placed =
             view.wait_for(|view| view.as_ref().is_ok_and(|it| it.kinds.values().any(is_placed)));
         drop(placed.await.unwrap());

@@ -3,7 +3,7 @@
 //! A record names the keepers of its entity, but items can outlast that record: the entity may expire, or never store a state.
 //! So a host notes such a keeper for the whole kind before a record forgets it. A node that may not list the keepers asks the noted
 //! ones in each deletion.
-//! The table orders the note before the claim of any later owner, so that owner knows it.
+//! The table orders the note before the assignment of any later owner, so that owner knows it.
 //! A deletion from outside removes the notes of keepers that no longer exist, once no node hosts keepers.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -51,7 +51,7 @@ pub(crate) struct KindTable {
     pub(crate) hosts: BTreeMap<NodeId, HostEntry>,
     /// Hosts among them that are [outdated](super::capabilities).
     pub(crate) outdated: BTreeSet<NodeId>,
-    pub(crate) claims: BTreeMap<u8, ShardClaim>,
+    pub(crate) assignments: BTreeMap<u8, ShardAssignment>,
     /// Last owners of the shards that are free.
     released: BTreeMap<u8, NodeId>,
 }
@@ -123,8 +123,9 @@ pub(crate) struct VersionStart {
     pub(crate) peak: (usize, Revision),
 }
 
+/// Right of a host to a shard: a key on the lease of that host, which the host has created itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ShardClaim {
+pub(crate) struct ShardAssignment {
     pub(crate) node: NodeId,
     pub(crate) lease: LeaseId,
     pub(crate) created: Revision,
@@ -185,8 +186,8 @@ impl PlacementTable {
         self.kinds.iter().filter(|(_, table)| !table.hosts.is_empty()).map(|(kind, _)| &**kind)
     }
 
-    pub(crate) fn claim(&self, shard: &ShardId) -> Option<&ShardClaim> {
-        self.kinds.get(&shard.kind)?.claims.get(&shard.number)
+    pub(crate) fn assignment(&self, shard: &ShardId) -> Option<&ShardAssignment> {
+        self.kinds.get(&shard.kind)?.assignments.get(&shard.number)
     }
 
     /// Applies the change of a key. Keys that this release does not know are skipped.
@@ -215,7 +216,7 @@ impl PlacementTable {
             }
             ["kinds", kind, "shard", number] => {
                 if let Some(number) = number.parse().ok().filter(|number| *number < SHARDS) {
-                    self.apply_claim(kind, number, item, now_ms);
+                    self.apply_assignment(kind, number, item, now_ms);
                 }
             }
             _ => {}
@@ -239,21 +240,27 @@ impl PlacementTable {
         table.hosts.insert(node, entry);
     }
 
-    fn apply_claim(&mut self, kind: &str, shard: u8, item: Option<&KeyValue>, at_ms: u64) {
+    fn apply_assignment(&mut self, kind: &str, shard: u8, item: Option<&KeyValue>, at_ms: u64) {
         let table = self.kinds.entry(kind.into()).or_default();
-        if let Some(before) = table.claims.remove(&shard) {
+        if let Some(before) = table.assignments.remove(&shard) {
             table.released.insert(shard, before.node);
         }
 
-        let claim = item.and_then(|item| {
+        let assignment = item.and_then(|item| {
             let node = str::from_utf8(&item.value).ok()?.parse().ok()?;
-            Some(ShardClaim { node, lease: item.lease?, created: item.created })
+            Some(ShardAssignment { node, lease: item.lease?, created: item.created })
         });
-        let Some(claim) = claim else { return };
+        let Some(assignment) = assignment else { return };
 
-        table.claims.insert(shard, claim);
-        if let Some(from) = table.released.remove(&shard).filter(|from| *from != claim.node) {
-            self.add_move(ShardMove { kind: kind.to_owned(), shard, from, to: claim.node, at_ms });
+        table.assignments.insert(shard, assignment);
+        if let Some(from) = table.released.remove(&shard).filter(|from| *from != assignment.node) {
+            self.add_move(ShardMove {
+                kind: kind.to_owned(),
+                shard,
+                from,
+                to: assignment.node,
+                at_ms,
+            });
         }
     }
 
@@ -261,10 +268,11 @@ impl PlacementTable {
     pub(crate) fn inherit_moves(&mut self, earlier: &Self, at_ms: u64) {
         self.moves.clone_from(&earlier.moves);
         for (kind, table) in &earlier.kinds {
-            let owners = table.claims.iter().map(|(shard, claim)| (shard, &claim.node));
+            let owners =
+                table.assignments.iter().map(|(shard, assignment)| (shard, &assignment.node));
             for (&shard, &from) in owners.chain(&table.released) {
                 let table = self.kinds.entry(Arc::clone(kind)).or_default();
-                match table.claims.get(&shard).map(|claim| claim.node) {
+                match table.assignments.get(&shard).map(|assignment| assignment.node) {
                     Some(to) if to == from => {}
                     Some(to) => {
                         self.add_move(ShardMove { kind: kind.to_string(), shard, from, to, at_ms });

@@ -12,7 +12,7 @@ use crate::placement::table::KindTable;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct BalancePlan {
     /// Free shards that the host takes.
-    pub(crate) claim: Vec<u8>,
+    pub(crate) take: Vec<u8>,
     /// Number of shards that it gives up.
     pub(crate) release: usize,
 }
@@ -26,7 +26,7 @@ struct HostLoad {
 }
 
 pub(crate) fn free_shards(table: &KindTable) -> impl Iterator<Item = u8> {
-    (0..SHARDS).filter(|shard| !table.claims.contains_key(shard))
+    (0..SHARDS).filter(|shard| !table.assignments.contains_key(shard))
 }
 
 /// Returns the part of the host with a lease. During a deploy, only hosts of the version that is being started receive shards.
@@ -40,7 +40,7 @@ pub(crate) fn plan(
     let mut plan = BalancePlan::default();
     let free: Vec<u8> = free_shards(table).collect();
 
-    // Each host takes a slice of the free shards, so that the claims of the others do not change its part.
+    // Each host takes a slice of the free shards, so that the assignments of the others do not change its part.
     let mut shares = vec![0; loads.len()];
     for _ in &free {
         let Some((at, load)) = least_loaded(&mut loads) else { break };
@@ -54,7 +54,7 @@ pub(crate) fn plan(
     for (load, share) in loads.iter().zip(shares) {
         let slice: Vec<u8> = rest.by_ref().take(share).collect();
         if load.lease == own {
-            plan.claim = slice;
+            plan.take = slice;
         }
     }
 
@@ -66,7 +66,7 @@ pub(crate) fn plan(
         let has_successor = !receiver.is_leaving;
         receiver.shards += 1;
         let must_leave = |load: &HostLoad| load.is_leaving && has_successor && load.shards > 0;
-        // An outdated host would claim each shard that moves.
+        // An outdated host would take each shard that moves.
         let may_balance = has_successor && table.outdated.is_empty();
         let givers = loads
             .iter_mut()
@@ -84,7 +84,10 @@ fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
     hosts.sort_by_cached_key(|host| host.joined);
     let target = target_version(table);
     let mut shards = BTreeMap::new();
-    table.claims.values().for_each(|claim| *shards.entry(claim.lease).or_insert(0) += 1);
+    table
+        .assignments
+        .values()
+        .for_each(|assignment| *shards.entry(assignment.lease).or_insert(0) += 1);
     let loads = hosts.iter().map(|host| HostLoad {
         lease: host.lease,
         shards: shards.get(&host.lease).copied().unwrap_or(0),

@@ -3,7 +3,7 @@
 //! The target is the version of the host that has started last, unless that start is a restart in the deploy of another
 //! version. After a restart, the host's version has no more hosts than it once had, and the other version has lost none.
 //!
-//! The target does not depend on the claims, so no move of a shard changes it.
+//! The target does not depend on the assignments, so no move of a shard changes it.
 
 use crate::placement::table::{HostEntry, KindTable};
 

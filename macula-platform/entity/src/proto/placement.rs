@@ -1,14 +1,14 @@
-//! Ownership of shards: the lease of a node, its offers as a host, and its claims.
+//! Ownership of shards: the lease of a node, its offers as a host, and its assignments.
 //!
 //! Each step compares the table with what should be, and sends at most one idempotent transaction. So no step depends on
 //! another node, or on the response to an earlier transaction.
 //!
 //! # Invariants
 //!
-//! - A shard is opened only under a claim of the current lease, and after the store has passed its check.
-//! - A shard is aborted in the step in which its lease lapses, its claim disappears, or the marker of the store changes.
-//! - Under one claim, a shard only goes from open towards closed. The node deletes the claim only when the shard is closed.
-//! - Beside an [outdated host](crate::placement::capabilities), the node claims shards only of kinds that have worked here.
+//! - A shard is opened only under an assignment of the current lease, and after the store has passed its check.
+//! - A shard is aborted in the step in which its lease lapses, its assignment disappears, or the marker of the store changes.
+//! - Under one assignment, a shard only goes from open towards closed. The node deletes the assignment only when the shard is closed.
+//! - Beside an [outdated host](crate::placement::capabilities), the node takes shards only of kinds that have worked here.
 //! - At most one transaction, one grant and one check of the store are in flight.
 //! - The end of a lease only moves ahead, in whichever order its renewals arrive.
 
@@ -51,11 +51,11 @@ const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after a change of the hosts during which only the version that is being started receives shards.
 const DEPLOY_WINDOW: Duration = Duration::from_secs(600);
 
-/// Time after which a host claims free shards that the plan gives to others.
-const CLAIM_DELAY: Duration = Duration::from_secs(1);
+/// Time after which a host takes free shards that the plan gives to others.
+const TAKE_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of shards in a transaction.
-const CLAIMS_MAX: usize = 64;
+const TXN_SHARDS_MAX: usize = 64;
 
 /// Number of the hosts of a version that write its later starts into their offers: those with the lowest ids. The plan
 /// needs only the latest start, and each write is an event for all hosts. The others remember it until they move up.
@@ -79,18 +79,18 @@ enum Timer {
 enum Ownership {
     Open,
     Closing,
-    /// Closed, and the claim is still to be deleted.
+    /// Closed, and the assignment is still to be deleted.
     Closed,
 }
 
 #[derive(Debug)]
-struct ClaimedShard {
-    /// Revision of the claim.
+struct AssignedShard {
+    /// Revision of the assignment.
     created: Revision,
     ownership: Ownership,
 }
 
-impl ClaimedShard {
+impl AssignedShard {
     fn is_open(&self) -> bool {
         self.ownership == Ownership::Open
     }
@@ -106,13 +106,13 @@ struct KindPlacement {
     offer: OwnOffer,
     has_joined: bool,
     /// Own shards, by their numbers.
-    shards: BTreeMap<u8, ClaimedShard>,
+    shards: BTreeMap<u8, AssignedShard>,
     /// Hosts as last seen: the lease of each, and whether it leaves.
     hosts: Vec<(LeaseId, bool)>,
     /// End of the deploy that the last change of the hosts may belong to.
     deploy_until: Option<Instant>,
     /// Time from which free shards are overdue.
-    claim_at: Option<Instant>,
+    take_at: Option<Instant>,
 }
 
 impl KindPlacement {
@@ -159,7 +159,7 @@ pub(crate) struct ShardPlacement {
     in_flight: BTreeSet<Timer>,
     /// Kind of the last transaction.
     last_kind: Arc<str>,
-    holds_drain: bool,
+    delays_drain: bool,
     timers: TimerQueue<Timer>,
     orders: VecDeque<ShardOrder>,
     outputs: VecDeque<Output>,
@@ -188,7 +188,7 @@ impl ShardPlacement {
             sampled: SampledKinds::new(),
             in_flight: BTreeSet::new(),
             last_kind: Arc::default(),
-            holds_drain: false,
+            delays_drain: false,
             timers: TimerQueue::new(),
             orders: VecDeque::new(),
             outputs: VecDeque::new(),
@@ -244,7 +244,7 @@ impl ShardPlacement {
         }
     }
 
-    /// Stops all shards at once. Their claims end with the lease.
+    /// Stops all shards at once. Their assignments end with the lease.
     fn drop_lease(&mut self, now: Instant) {
         self.abort_shards("the node has lost the shard, because its lease has ended");
         self.kinds.values_mut().for_each(|kind| kind.shards.clear());
@@ -257,7 +257,7 @@ impl ShardPlacement {
         self.loss = Some(LeaseLoss::new(now, revision, self.loss));
     }
 
-    /// Gives up a lease that was not renewed in time. A late renewal or a new leader would prolong its claims.
+    /// Gives up a lease that was not renewed in time. A late renewal or a new leader would prolong its assignments.
     fn lapse_unless_renewed(&mut self, now: Instant) {
         let confirmed = self.lease.and_then(|lease| self.confirmed.end_of(lease));
         if let Some(until) = confirmed.filter(|until| now < *until) {
@@ -328,20 +328,20 @@ impl ShardPlacement {
         }
 
         let mut shards = self.kinds.values().flat_map(|kind| kind.shards.values());
-        if self.phase == HostPhase::Stopping && shards.all(ClaimedShard::is_closed) {
+        if self.phase == HostPhase::Stopping && shards.all(AssignedShard::is_closed) {
             self.phase = HostPhase::Revoking;
             self.timers.clear_all();
             self.outputs.push_back(self.lease.take().map_or(Output::Stopped, Output::Revoke));
         }
 
         // A drain waits only for shards that another host can take.
-        let holds = self.kinds.iter().any(|(kind, state)| {
+        let delays = self.kinds.iter().any(|(kind, state)| {
             !state.shards.is_empty()
                 && (self.phase == HostPhase::Running || self.has_successor(kind))
         });
-        if self.holds_drain != holds {
-            self.holds_drain = holds;
-            self.outputs.push_back(Output::HoldDrain(holds));
+        if self.delays_drain != delays {
+            self.delays_drain = delays;
+            self.outputs.push_back(Output::DelayDrain(delays));
         }
     }
 
@@ -366,7 +366,7 @@ impl ShardPlacement {
             let serves = state.is_hosted && self.phase != HostPhase::Stopping && !table.is_copying;
             step.observe_hosts(state);
             self.update_offer(&step, state, table.revision);
-            self.follow_claims(&step, state, serves && self.usable_store.is_some());
+            self.follow_assignments(&step, state, serves && self.usable_store.is_some());
             if self.is_store_silent && step.table.has_successor(self.node) {
                 // Running requests would only wait for the store.
                 let cause = "the node has lost the shard, because the store does not respond";
@@ -379,11 +379,11 @@ impl ShardPlacement {
             let txn = self
                 .offer_txn(&step, state)
                 .or_else(|| step.release_txn(state))
-                .or_else(|| if serves { self.claim_txn(&step, state, plan) } else { None });
+                .or_else(|| if serves { self.take_txn(&step, state, plan) } else { None });
             txns.extend(txn.map(|txn| (Arc::clone(kind), txn)));
         }
 
-        let times = kinds.values().flat_map(|state| [state.deploy_until, state.claim_at]);
+        let times = kinds.values().flat_map(|state| [state.deploy_until, state.take_at]);
         if let Some(at) = times.flatten().filter(|at| *at > now).min() {
             self.timers.set(Timer::Plan, at);
         }
@@ -404,20 +404,23 @@ impl ShardPlacement {
     }
 
     /// Opens the shards that the table gives to this lease, and forgets the others.
-    fn follow_claims(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, serves: bool) {
+    fn follow_assignments(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, serves: bool) {
         state.shards.retain(|number, shard| {
-            let is_own =
-                step.table.claims.get(number).is_some_and(|claim| claim.created == shard.created);
+            let is_own = step
+                .table
+                .assignments
+                .get(number)
+                .is_some_and(|assignment| assignment.created == shard.created);
             if !is_own && !shard.is_closed() {
                 let cause =
-                    "the node has lost the shard, because the voters have removed its claim";
+                    "the node has lost the shard, because the voters have removed its assignment";
                 self.orders.push_back(ShardOrder::Abort(step.shard(*number), cause));
             }
             is_own
         });
 
-        for (number, claim) in
-            step.table.claims.iter().filter(|(_, claim)| claim.lease == step.lease)
+        for (number, assignment) in
+            step.table.assignments.iter().filter(|(_, assignment)| assignment.lease == step.lease)
         {
             state.shards.entry(*number).or_insert_with(|| {
                 let ownership = if serves {
@@ -426,14 +429,14 @@ impl ShardPlacement {
                 } else {
                     Ownership::Closed
                 };
-                ClaimedShard { created: claim.created, ownership }
+                AssignedShard { created: assignment.created, ownership }
             });
         }
     }
 
     /// Closes shards until `count` of them are closing or closed.
     ///
-    /// The oldest claims go first. A host takes back the shards that a slow receiver leaves free. If it gave up the same
+    /// The oldest assignments go first. A host takes back the shards that a slow receiver leaves free. If it gave up the same
     /// ones again, they would serve no call until that receiver is in time.
     fn close_shards(&mut self, step: &KindStep<'_>, state: &mut KindPlacement, count: usize) {
         let closing = state.shards.values().filter(|shard| !shard.is_open()).count();
@@ -486,7 +489,7 @@ impl ShardPlacement {
 
     /// Returns true while this host leaves the shards that it has lost to the others. They come back a few at a time.
     fn delays_offer(&self, step: &KindStep<'_>, state: &KindPlacement) -> bool {
-        let is_overdue = state.claim_at.is_some_and(|at| at <= step.now);
+        let is_overdue = state.take_at.is_some_and(|at| at <= step.now);
         let is_needed = is_overdue && balance::free_shards(step.table).next().is_some();
         let has_survivor = self.loss.is_some_and(|loss| loss.has_survivor(self.node, step.table));
         self.timers.get(Timer::Rejoin).is_some() && has_survivor && !is_needed
@@ -512,7 +515,7 @@ impl ShardPlacement {
         Some(Txn { then: vec![op], ..Txn::default() })
     }
 
-    fn claim_txn(
+    fn take_txn(
         &self,
         step: &KindStep<'_>,
         state: &KindPlacement,
@@ -527,14 +530,14 @@ impl ShardPlacement {
             return None;
         }
 
-        let is_overdue = state.claim_at.is_some_and(|at| at <= step.now);
-        let shards = match plan.claim {
+        let is_overdue = state.take_at.is_some_and(|at| at <= step.now);
+        let shards = match plan.take {
             own if own.is_empty() && is_overdue => balance::free_shards(step.table).collect(),
             own => own,
         };
 
         // The table may be out of date. So the voters check that the shards are free, and that the store is still in use.
-        let keys = shards.iter().take(CLAIMS_MAX).map(|number| shard_key(&step.shard(*number)));
+        let keys = shards.iter().take(TXN_SHARDS_MAX).map(|number| shard_key(&step.shard(*number)));
         let absent = |key| TxnCondition { key, holds: Compare::Absent };
         let mut conditions: Vec<_> = keys.clone().map(absent).collect();
         conditions.push(absent(COPY_KEY.into()));
@@ -576,7 +579,7 @@ impl KindStep<'_> {
     fn release_txn(&self, state: &KindPlacement) -> Option<Txn> {
         let closed = state.shards.iter().filter(|(_, shard)| shard.is_closed());
         let mut txn = Txn::default();
-        for (number, ClaimedShard { created, .. }) in closed.take(CLAIMS_MAX) {
+        for (number, AssignedShard { created, .. }) in closed.take(TXN_SHARDS_MAX) {
             let key = shard_key(&self.shard(*number));
             txn.conditions
                 .push(TxnCondition { key: key.clone(), holds: Compare::CreatedAt(*created) });
@@ -596,8 +599,8 @@ impl Machine for ShardPlacement {
                 for (kind, state) in &mut self.kinds {
                     let before = self.table.as_ref().and_then(|table| table.kinds.get(kind));
                     let after = table.kinds.get(kind);
-                    if after.map(|kind| &kind.claims) != before.map(|kind| &kind.claims) {
-                        state.claim_at = Some(now + CLAIM_DELAY);
+                    if after.map(|kind| &kind.assignments) != before.map(|kind| &kind.assignments) {
+                        state.take_at = Some(now + TAKE_DELAY);
                     }
                 }
                 self.set_table(table);

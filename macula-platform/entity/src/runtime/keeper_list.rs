@@ -19,7 +19,6 @@ use parking_lot::Mutex;
 
 use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::error::Error;
-use crate::limits::PAGE_ROWS;
 use crate::placement::keeper_notes::KeeperNotes;
 use crate::rows;
 use crate::rows::record::EntityRecord;
@@ -171,22 +170,16 @@ async fn read_messages(
     system: &dyn SystemKind,
     store: &dyn EntityStore,
 ) -> Result<BTreeMap<EntityAddress, Option<Vec<EntityAddress>>>, Error> {
-    let inboxes = rows::kind_inboxes(SYSTEM_KIND);
-    let end = rows::end_of(&inboxes);
-
     let mut found = BTreeMap::new();
-    let mut next = Some(inboxes);
-    while let Some(from) = next {
-        let page = store.range(from, end.clone(), PAGE_ROWS).await?;
-        next = page.next_key();
-
+    let mut inboxes = RowScan::of_prefix(store, &rows::kind_inboxes(SYSTEM_KIND));
+    while let Some(page) = inboxes.next_page().await? {
         // A full keeper can have any number of messages, and a deletion must not wait for a read of them all.
         let receiver = |(key, _): &(String, Bytes)| rows::parse_message(key);
         if page.has_more
             && let Some(keeper) = page.rows.first().and_then(receiver)
             && page.rows.last().and_then(receiver).as_ref() == Some(&keeper)
         {
-            next = Some(rows::end_of(&rows::inbox(&keeper)));
+            inboxes.skip_prefix(&rows::inbox(&keeper));
             found.insert(keeper, None);
             continue;
         }

@@ -63,7 +63,11 @@ impl MissedNotices {
             self.last_number += 1;
             missed.number = self.last_number;
         }
-        MissedNotice { number: missed.number, changed: missed.offered.clone(), claims_digest: 0 }
+        MissedNotice {
+            number: missed.number,
+            changed: missed.offered.clone(),
+            assignments_digest: 0,
+        }
     }
 
     pub(crate) fn expire(&mut self, now: Instant) {

@@ -4,7 +4,7 @@ use macula_platform_storage::harness::node;
 use proptest::prelude::*;
 use test_needs::needs;
 
-use crate::placement::table::{HostEntry, HostOffer, KindTable, ShardClaim};
+use crate::placement::table::{HostEntry, HostOffer, KindTable, ShardAssignment};
 use crate::proto::balance::plan;
 
 proptest! {
@@ -24,30 +24,30 @@ proptest! {
             offer.is_leaving = *is_leaving;
             table.hosts.insert(node(*number), HostEntry { offer, lease: (*number).into(), joined: (*number).into() });
         }
-        let claim = |number: u8| ShardClaim { node: node(number), lease: number.into(), created: 0 };
-        table.claims = (0..).zip(owners).map(|(shard, owner)| (shard, claim(hosts[owner % hosts.len()].0))).collect();
+        let assignment = |number: u8| ShardAssignment { node: node(number), lease: number.into(), created: 0 };
+        table.assignments = (0..).zip(owners).map(|(shard, owner)| (shard, assignment(hosts[owner % hosts.len()].0))).collect();
         let (mut gave, mut took) = (Vec::new(), Vec::new());
         let mut idle_steps = 0;
         for (number, _) in hosts.iter().cycle().skip(first).take(300 * hosts.len()) {
             let own = plan(&table, (*number).into(), false, moves_max);
 
             // A plan depends only on the table. So after an idle step of each host, all further steps are idle.
-            let is_idle = own.release == 0 && own.claim.is_empty();
+            let is_idle = own.release == 0 && own.take.is_empty();
             idle_steps = if is_idle { idle_steps + 1 } else { 0 };
             if idle_steps == hosts.len() {
                 break;
             }
 
-            let owned = table.claims.iter().filter(|(_, claim)| claim.node == node(*number));
+            let owned = table.assignments.iter().filter(|(_, assignment)| assignment.node == node(*number));
             for shard in owned.map(|(shard, _)| *shard).take(own.release).collect::<Vec<_>>() {
-                table.claims.remove(&shard);
+                table.assignments.remove(&shard);
                 gave.push(*number);
             }
-            prop_assert!(table.claims.len() + moves_max >= 128);
-            took.extend((!own.claim.is_empty()).then_some(*number));
-            table.claims.extend(own.claim.into_iter().map(|shard| (shard, claim(*number))));
+            prop_assert!(table.assignments.len() + moves_max >= 128);
+            took.extend((!own.take.is_empty()).then_some(*number));
+            table.assignments.extend(own.take.into_iter().map(|shard| (shard, assignment(*number))));
         }
-        let share = |number| table.claims.values().filter(|claim| claim.node == node(number)).count();
+        let share = |number| table.assignments.values().filter(|assignment| assignment.node == node(number)).count();
         let staying: Vec<_> = hosts.iter().filter(|(_, is_leaving)| !is_leaving).map(|(number, _)| share(*number)).collect();
         prop_assert_eq!(staying.iter().sum::<usize>(), 128);
         prop_assert!(staying.iter().max().unwrap() - staying.iter().min().unwrap() <= 1, "{staying:?}");

@@ -164,8 +164,10 @@ async fn lease_that_lapses_at_its_host_costs_no_more_than_a_crash() {
     let cluster = AccountCluster::of(2).await;
     let (owner, began) = (cluster.owner("a").await, TokioClock.now());
     let table = cluster.hosts[&owner].runtime.0.directory.view().unwrap();
-    let (lease, kv) =
-        (table.claim(address("a").shard()).unwrap().lease, cluster.world.client_at(owner, false));
+    let (lease, kv) = (
+        table.assignment(address("a").shard()).unwrap().lease,
+        cluster.world.client_at(owner, false),
+    );
     let cuts = (1..=3).map(|voter| (node(voter), node(owner)));
     cluster.world.group.wires.one_way_cuts.lock().extend(cuts);
     until(|| cluster.hosts[&owner].drain.holds().is_empty()).await;

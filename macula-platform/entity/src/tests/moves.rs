@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::account::{AccountOp, address, call};
 use super::cluster::AccountCluster;
 use crate::address::ShardId;
-use crate::placement::table::{PlacementTable, ShardClaim, shard_key};
+use crate::placement::table::{PlacementTable, ShardAssignment, shard_key};
 use crate::proto::host::{self, CallResponder, ShardHost};
 use crate::proto::placement::{self, ShardPlacement};
 use crate::proto::{EntityNode, Input, Output};
@@ -291,8 +291,8 @@ fn owner_refuses_call_after_pause_before_its_timers_have_run() {
             ..PlacementTable::default()
         };
         let ShardId { number, kind } = to.shard().clone();
-        let claims = &mut table.kinds.entry(Arc::clone(&kind)).or_default().claims;
-        claims.insert(number, ShardClaim { node: node(1), lease: 7, created: 2 });
+        let assignments = &mut table.kinds.entry(Arc::clone(&kind)).or_default().assignments;
+        assignments.insert(number, ShardAssignment { node: node(1), lease: 7, created: 2 });
         for input in [
             placement::Input::Kind { kind: Arc::clone(&kind), is_hosted: true },
             placement::Input::Table(Arc::new(table)),

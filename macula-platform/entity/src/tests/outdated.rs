@@ -39,7 +39,7 @@ async fn host_takes_no_shards_until_the_lease_of_an_outdated_host_has_ended() {
         let [HostObstacle::Outdated(obstacle)] = &obstacles[..] else { panic!("{obstacles:?}") };
         assert_names_host(obstacle);
         let table = host.read_table().await.unwrap();
-        assert!(table.kinds[KIND].claims.is_empty());
+        assert!(table.kinds[KIND].assignments.is_empty());
         assert!(table.kinds[KIND].hosts[&node(number)].offer.is_leaving);
 
         sleep(secs(50)).await;
@@ -68,22 +68,22 @@ async fn working_hosts_leave_no_shard_to_an_outdated_host_that_joins_later() {
     let mut cluster = AccountCluster::of(2).await;
     call(&cluster.caller, "a", AccountOp::Append(1)).await.unwrap();
     sleep(secs(5)).await;
-    let claims = async |cluster: &AccountCluster| {
-        cluster.caller.read_table().await.unwrap().kinds.remove(KIND).unwrap().claims
+    let assignments = async |cluster: &AccountCluster| {
+        cluster.caller.read_table().await.unwrap().kinds.remove(KIND).unwrap().assignments
     };
-    let before = claims(&cluster).await;
+    let before = assignments(&cluster).await;
 
     cluster.add_outdated_host(KIND).await;
     sleep(secs(5)).await;
-    assert_eq!(claims(&cluster).await, before);
+    assert_eq!(assignments(&cluster).await, before);
     let survivor = cluster.hosts[&11].runtime.clone();
     assert_eq!(survivor.obstacles(), []);
     assert_names_host(&survivor.outdated_host().unwrap());
 
     cluster.kill(12);
     sleep(secs(10)).await;
-    let after = claims(&cluster).await;
-    let owners: BTreeSet<_> = after.values().map(|claim| claim.node).collect();
+    let after = assignments(&cluster).await;
+    let owners: BTreeSet<_> = after.values().map(|assignment| assignment.node).collect();
     assert_eq!((after.len(), owners), (128, [node(11)].into()));
     assert_eq!(call(&cluster.caller, "a", AccountOp::Append(2)).await, Ok((2, Some(2))));
 }

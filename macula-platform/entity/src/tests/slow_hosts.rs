@@ -18,7 +18,7 @@ async fn host_keeps_shards_while_renewals_take_most_of_the_lease() {
     cluster.world.group.wires.slow_pair(1, 11, ms(800), u64::MAX);
     sleep(secs(10)).await;
     let after = cluster.caller.read_table().await.unwrap();
-    assert_eq!(after.kinds[KIND].claims, before.kinds[KIND].claims);
+    assert_eq!(after.kinds[KIND].assignments, before.kinds[KIND].assignments);
 }
 
 #[tokio::test(start_paused = true)]

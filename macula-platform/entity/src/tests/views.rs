@@ -484,7 +484,7 @@ async fn slow_owner_delays_no_follower_of_another_one() {
     let cluster = ViewCluster::of(2).await;
     sleep(secs(5)).await;
     let table = cluster.caller.read_table().await.unwrap();
-    let owner = |id: &str| table.claim(address(id).shard()).unwrap().node;
+    let owner = |id: &str| table.assignment(address(id).shard()).unwrap().node;
     let follow = |id: &str, op| {
         EncodedFollower::new(&cluster.caller, address(id), &request(id, &op).message)
     };

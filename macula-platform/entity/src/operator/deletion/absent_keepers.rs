@@ -133,8 +133,8 @@ async fn read_requests(
     store: &dyn EntityStore,
     keeper: &EntityAddress,
 ) -> Result<Option<(EntityRecord, Vec<String>)>, Error> {
-    let inbox = rows::inbox(keeper);
-    let page = store.range(inbox.clone(), rows::end_of(&inbox), STEP_ROWS).await?;
+    let inbox = RowScan::of_prefix(store, &rows::inbox(keeper));
+    let page = inbox.page_rows(STEP_ROWS).first_page().await?;
     let record = read_record(store, keeper).await?;
 
     // A request behind another message may be meant for the item in that message.

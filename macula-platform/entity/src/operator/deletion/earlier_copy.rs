@@ -6,6 +6,7 @@ use crate::error::Error;
 use crate::runtime::EntityRuntime;
 use crate::store::EntityStore as _;
 use crate::store::embedded::EmbeddedStore;
+use crate::store::scan::RowScan;
 
 /// Returns the embedded store, unless the cluster uses it.
 pub(super) async fn unused_store(runtime: &EntityRuntime) -> Result<Option<EmbeddedStore>, Error> {
@@ -17,7 +18,7 @@ pub(super) async fn unused_store(runtime: &EntityRuntime) -> Result<Option<Embed
 
 /// Fails if the unused store has a row with one of these keys.
 pub(super) async fn check_absent(unused: &EmbeddedStore, keys: Range<String>) -> Result<(), Error> {
-    if unused.range(keys.start, keys.end, 1).await?.rows.is_empty() {
+    if !RowScan::between(unused, keys.start, keys.end).has_rows().await? {
         return Ok(());
     }
     Err(Error::Conflict(

@@ -299,7 +299,7 @@ impl DeletionRun {
                     Ok(None) => {}
                     Err(error) => pass.failures.push(error),
                 }
-                if search.table.claim(address.shard()).is_none() {
+                if search.table.assignment(address.shard()).is_none() {
                     self.has_effect = true;
                     let completed = Box::pin(unhosted::complete(&self.runtime, address)).await;
                     pass.failures.extend(completed.err());
@@ -320,7 +320,7 @@ impl DeletionRun {
                 pass.found = Some(first.clone());
                 let batch = take_batch(&mut entities, &search.table);
                 let has_owners =
-                    batch.iter().all(|entity| search.table.claim(entity.shard()).is_some());
+                    batch.iter().all(|entity| search.table.assignment(entity.shard()).is_some());
                 let owned_at = (page.is_intact && has_owners).then_some(search.table.revision);
                 self.erase_batch(batch, owned_at, &mut pass.failures).await;
             }
@@ -436,7 +436,7 @@ fn take_batch(entities: &mut Vec<EntityAddress>, table: &PlacementTable) -> Vec<
     let mut batch = Vec::new();
     let mut shards = BTreeSet::new();
     for address in std::mem::take(entities) {
-        let has_owner = table.claim(address.shard()).is_some();
+        let has_owner = table.assignment(address.shard()).is_some();
         if batch.len() < CONCURRENT_MAX && (has_owner || shards.insert(address.shard_number())) {
             batch.push(address);
         } else {

@@ -13,7 +13,6 @@ use macula_core::wire;
 
 use crate::address::{EntityAddress, SYSTEM_KIND, check_kind, check_name};
 use crate::error::Error;
-use crate::limits::PAGE_ROWS;
 use crate::operator::stored::{kinds_in, read_record};
 use crate::operator::unknown_kinds::check_known;
 use crate::placement::keeper_notes::KeeperNote;
@@ -256,7 +255,7 @@ impl PrefixSearch {
     /// Reads receivers of messages. Their keys begin with the shard, so a prefix of ids is no range.
     async fn read_inboxes(&mut self, kind: String, from: String) -> Result<TracePage, Error> {
         let end = rows::end_of(&rows::kind_inboxes(&kind));
-        let read = self.store.range(from, end, PAGE_ROWS).await?;
+        let read = RowScan::between(&*self.store, from, end).first_page().await?;
 
         if let Some(next) = read.next_key() {
             let last = read.rows.last().and_then(|(key, _)| rows::parse_message(key));
@@ -308,15 +307,13 @@ impl PrefixSearch {
     async fn read_records(&mut self, kind: String, from: String) -> Result<TracePage, Error> {
         let states = rows::states(&kind);
         let end = rows::end_of(&format!("{states}{}", self.prefix));
-        let read = self.store.range(from, end, PAGE_ROWS).await?;
+        let read = RowScan::between(&*self.store, from, end).first_page().await?;
 
         let mut page = TracePage { is_intact: true, ..TracePage::default() };
         for (key, row) in &read.rows {
             let address = EntityAddress::new(&kind, key.strip_prefix(&states).unwrap_or(key))?;
             if address.is_keeper() {
-                let first = rows::own_rows(&address);
-                let end = rows::end_of(&first);
-                if !self.store.range(first, end, 1).await?.rows.is_empty() {
+                if RowScan::of_prefix(&*self.store, &rows::own_rows(&address)).has_rows().await? {
                     page.live.push(address);
                 }
                 continue;
@@ -352,5 +349,5 @@ pub(super) fn is_unfinished(record: &EntityRecord) -> bool {
 fn owners(table: &PlacementTable, kind: &str) -> Result<BTreeSet<NodeId>, Error> {
     table.check_hosts("a final deletion")?;
     let Some(placed) = table.kinds.get(kind) else { return Ok(BTreeSet::new()) };
-    Ok(placed.claims.values().map(|claim| claim.node).collect())
+    Ok(placed.assignments.values().map(|assignment| assignment.node).collect())
 }

@@ -10,6 +10,7 @@ use crate::operator::stored::read_record;
 use crate::operator::unhosted_erasure::continue_erasure;
 use crate::rows;
 use crate::runtime::EntityRuntime;
+use crate::store::scan::RowScan;
 
 /// Takes the receipts of keepers for a deleted entity, and removes its rows. Does nothing if a host can do that.
 pub(super) async fn complete(
@@ -27,11 +28,10 @@ pub(super) async fn complete(
     if record.has_content() {
         return Ok(());
     }
-    let inbox = rows::inbox(address);
-    let messages = store.range(inbox.clone(), rows::end_of(&inbox), 1).await?;
+    let has_messages = RowScan::of_prefix(&*store, &rows::inbox(address)).has_rows().await?;
     let now_ms = millis(TokioClock.since_epoch());
     let is_due = record.deletion_due_ms().is_some_and(|due_ms| due_ms <= now_ms);
-    if !is_due && !record.rows.has_work() && messages.rows.is_empty() {
+    if !is_due && !record.rows.has_work() && !has_messages {
         return Ok(());
     }
 

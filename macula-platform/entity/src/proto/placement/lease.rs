@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::placement::table::KindTable;
 
-/// Time for which a host holds its next lease before it offers its work, after a first loss.
+/// Time for which a host keeps its next lease before it offers its work, after a first loss.
 const REJOIN_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum of that time, which doubles with each further loss.

@@ -70,7 +70,7 @@ pub(crate) enum Output {
     CheckStore(Option<(StoreMarker, Revision)>),
     RefreshTable,
     /// True while a drain has to wait for this node's shards.
-    HoldDrain(bool),
+    DelayDrain(bool),
     Stopped,
 }
 

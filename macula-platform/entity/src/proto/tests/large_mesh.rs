@@ -84,7 +84,7 @@ impl ModelStore {
                 self.txn(txn);
                 Input::TxnDone
             }
-            Output::Joined(_) | Output::HoldDrain(_) => return None,
+            Output::Joined(_) | Output::DelayDrain(_) => return None,
             other => panic!("{other:?}"),
         };
         self.requests += 1;
@@ -194,7 +194,8 @@ impl HostMesh {
     fn crash(&mut self, is_crashed: impl Fn(LeaseId) -> bool) -> usize {
         self.running.retain(|lease, _| !is_crashed(*lease));
         self.run("crash", |table| {
-            let served = table.claims.values().filter(|claim| !is_crashed(claim.lease));
+            let served =
+                table.assignments.values().filter(|assignment| !is_crashed(assignment.lease));
             served.count() == usize::from(SHARDS)
                 && !table.hosts.values().any(|of| is_crashed(of.lease))
         })

@@ -1,4 +1,4 @@
-//! Lease, offer and claims of the first host of a table.
+//! Lease, offer and assignments of the first host of a table.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::plans::table;
 use crate::Config;
 use crate::address::ShardId;
 use crate::placement::table::{
-    COPY_KEY, HostOffer, PlacementTable, ShardClaim, VersionStart, host_key, shard_key,
+    COPY_KEY, HostOffer, PlacementTable, ShardAssignment, VersionStart, host_key, shard_key,
 };
 use crate::proto::placement::{Input, LeaseRenewal, Output, ShardOrder, ShardPlacement};
 use crate::wire::StoreMarker;
@@ -30,7 +30,7 @@ fn shard(number: u8) -> ShardId {
     ShardId { number, kind: KIND.into() }
 }
 
-/// Driver whose steps return orders and outputs as a short text, such as `open 0..64, hold drain`.
+/// Driver whose steps return orders and outputs as a short text, such as `open 0..64, delay drain`.
 ///
 /// The tables of the tests cannot know the start that the host computes. So the driver writes that start without an output.
 struct PlacementDriver {
@@ -165,8 +165,8 @@ impl PlacementDriver {
                 }
                 Output::CheckStore(_) => "check store".to_owned(),
                 Output::RefreshTable => "refresh".to_owned(),
-                Output::HoldDrain(true) => "hold drain".to_owned(),
-                Output::HoldDrain(false) => "allow drain".to_owned(),
+                Output::DelayDrain(true) => "delay drain".to_owned(),
+                Output::DelayDrain(false) => "allow drain".to_owned(),
                 Output::Stopped => "stopped".to_owned(),
             });
         }
@@ -184,7 +184,7 @@ fn describe(ops: &[TxnOp]) -> String {
     let own = host_key(KIND, node(1));
     let action = |op: &TxnOp| {
         let (_, number) = str::from_utf8(op.key()).unwrap().rsplit_once("/shard/").unwrap();
-        (if matches!(op, TxnOp::Delete(_)) { "release" } else { "claim" }, number.parse().unwrap())
+        (if matches!(op, TxnOp::Delete(_)) { "release" } else { "take" }, number.parse().unwrap())
     };
     match ops {
         [TxnOp::Delete(key)] if *key == own => "delete offer".to_owned(),
@@ -197,12 +197,12 @@ fn describe(ops: &[TxnOp]) -> String {
 }
 
 #[test]
-fn host_offers_itself_after_store_check_and_claims_shards_in_guarded_batches() {
+fn host_offers_itself_after_store_check_and_takes_shards_in_guarded_batches() {
     let mut host = PlacementDriver::new(&[]);
     assert_eq!(host.granted(1), "");
     assert_eq!(host.store_checked(true), "offer");
-    assert_eq!(host.set_hosts(&[Staying(0)]), "claim 0..64");
-    assert_eq!(host.set_hosts(&[Staying(127)]), "open 0..127, claim 127..128, hold drain");
+    assert_eq!(host.set_hosts(&[Staying(0)]), "take 0..64");
+    assert_eq!(host.set_hosts(&[Staying(127)]), "open 0..127, take 127..128, delay drain");
     let guards = [
         TxnCondition { key: shard_key(&shard(127)), holds: Compare::Absent },
         TxnCondition { key: COPY_KEY.into(), holds: Compare::Absent },
@@ -270,7 +270,7 @@ fn host_closes_shards_while_store_is_copied() {
 }
 
 #[test]
-fn host_aborts_shard_that_another_host_has_claimed() {
+fn host_aborts_shard_that_another_host_has_taken() {
     let mut host = PlacementDriver::serving(EVEN);
     assert_eq!(host.set_hosts(&[Staying(63), Staying(65)]), "abort 63..64");
 }
@@ -280,7 +280,7 @@ fn host_with_unusable_store_releases_shards_without_opening_them() {
     let mut host = PlacementDriver::new(EVEN);
     host.store_checked(false);
     assert_eq!(host.after(200), "check store");
-    assert_eq!(host.granted(1), "offer as leaving, hold drain");
+    assert_eq!(host.granted(1), "offer as leaving, delay drain");
     let mut offered = table(&[Leaving(64), Staying(64)]);
     offered.hosts.get_mut(&node(1)).unwrap().offer.problem = Some("down".to_owned());
     host.table.kinds.insert(KIND.into(), offered);
@@ -293,15 +293,15 @@ fn drain_closes_few_shards_at_a_time_and_releases_each_once_closed() {
     assert_eq!(host.handle(Input::Drain(true)), "offer as leaving");
     assert_eq!(host.set_hosts(&[Leaving(64), Staying(64)]), "close 0..8");
     assert_eq!(host.handle(Input::Closed(shard(3))), "release 3..4");
-    let own_claim = TxnCondition { key: shard_key(&shard(3)), holds: Compare::CreatedAt(1) };
-    assert_eq!(host.conditions, [own_claim]);
+    let own_assignment = TxnCondition { key: shard_key(&shard(3)), holds: Compare::CreatedAt(1) };
+    assert_eq!(host.conditions, [own_assignment]);
 }
 
 #[test]
 fn drain_does_not_wait_for_shards_without_successor() {
     let mut host = PlacementDriver::serving(&[Staying(128), Leaving(0)]);
     assert_eq!(host.handle(Input::Drain(true)), "offer as leaving, allow drain");
-    assert_eq!(host.handle(Input::Drain(false)), "hold drain");
+    assert_eq!(host.handle(Input::Drain(false)), "delay drain");
 }
 
 #[test]
@@ -324,12 +324,12 @@ fn stop_requests_no_new_lease_when_lease_ends() {
 }
 
 #[test]
-fn host_claims_own_share_first_and_that_of_others_after_a_second_without_progress() {
+fn host_takes_own_share_first_and_that_of_others_after_a_second_without_progress() {
     let mut host = PlacementDriver::serving(&[Staying(62), Staying(62)]);
     assert_eq!(host.pass(1_000), "refresh");
-    assert_eq!(host.handle(Input::TxnDone), "claim 124..126");
+    assert_eq!(host.handle(Input::TxnDone), "take 124..126");
     assert_eq!(host.set_hosts(&[Staying(64), Staying(62)]), "open 62..64");
-    assert_eq!(host.after(1_000), "check store, claim 126..128");
+    assert_eq!(host.after(1_000), "check store, take 126..128");
 }
 
 #[test]
@@ -338,18 +338,23 @@ fn shards_that_were_taken_back_from_a_slow_receiver_stay_open() {
     assert_eq!(host.set_hosts(&[Staying(128), Staying(0)]), "close 0..8");
     for number in 0..8 {
         host.handle(Input::Closed(shard(number)));
-        host.table.kinds.get_mut(KIND).unwrap().claims.remove(&number);
+        host.table.kinds.get_mut(KIND).unwrap().assignments.remove(&number);
     }
     assert_eq!(host.publish(), "");
-    assert_eq!(host.after(1_000), "claim 0..8");
+    assert_eq!(host.after(1_000), "take 0..8");
 
-    let claim = ShardClaim { node: node(1), lease: 1, created: 9 };
-    host.table.kinds.get_mut(KIND).unwrap().claims.extend((0..8).map(|number| (number, claim)));
+    let assignment = ShardAssignment { node: node(1), lease: 1, created: 9 };
+    host.table
+        .kinds
+        .get_mut(KIND)
+        .unwrap()
+        .assignments
+        .extend((0..8).map(|number| (number, assignment)));
     assert_eq!(host.publish(), "open 0..8, close 8..16");
 }
 
 #[test]
-fn draining_host_claims_no_overdue_shards() {
+fn draining_host_takes_no_overdue_shards() {
     let mut host = PlacementDriver::serving(&[Leaving(0), Staying(120)]);
     host.handle(Input::Drain(true));
     assert_eq!(host.publish(), "");
@@ -364,11 +369,11 @@ fn old_version_receives_shards_ten_minutes_after_last_change_of_hosts() {
 }
 
 #[test]
-fn draining_host_claims_overdue_shards_if_no_other_host_works() {
+fn draining_host_takes_overdue_shards_if_no_other_host_works() {
     let mut host = PlacementDriver::serving(&[Leaving(64), Leaving(0)]);
     host.handle(Input::Drain(true));
     assert_eq!(host.publish(), "");
-    assert_eq!(host.after(1_000), "claim 64..128");
+    assert_eq!(host.after(1_000), "take 64..128");
 }
 
 #[test]
@@ -397,7 +402,7 @@ fn kinds_take_turns_with_their_transactions() {
     let result = Ok([(KIND.into(), None), ("other".into(), None)].into());
     host.handle(Input::StoreChecked { marker: Some(MARKER), result });
     // The first turn of the further kind writes its start.
-    for expected in ["claim 120..128", "claim 127..128", "claim 120..128", "claim 127..128"] {
+    for expected in ["take 120..128", "take 127..128", "take 120..128", "take 127..128"] {
         assert_eq!(host.publish(), expected);
     }
 }

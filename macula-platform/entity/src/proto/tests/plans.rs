@@ -1,8 +1,8 @@
-//! Plans for given tables: the shards that each host claims and releases.
+//! Plans for given tables: the shards that each host takes and releases.
 
 use macula_platform_storage::harness::node;
 
-use crate::placement::table::{HostEntry, HostOffer, KindTable, ShardClaim, VersionStart};
+use crate::placement::table::{HostEntry, HostOffer, KindTable, ShardAssignment, VersionStart};
 use crate::proto::balance::plan;
 
 use TableHost::{Leaving, Staying, Upgraded};
@@ -33,8 +33,8 @@ pub(super) fn table(hosts: &[TableHost]) -> KindTable {
         let peak = if version == "old" { (hosts.len(), 1) } else { (1, lease) };
         offer.start = VersionStart { revision: lease, hosts: 1, peak };
         table.hosts.insert(node, HostEntry { offer, lease, joined: lease });
-        let claim = ShardClaim { node, lease, created: lease };
-        table.claims.extend(shards.by_ref().take(count).map(|shard| (shard, claim)));
+        let assignment = ShardAssignment { node, lease, created: lease };
+        table.assignments.extend(shards.by_ref().take(count).map(|shard| (shard, assignment)));
     }
     table
 }
@@ -51,8 +51,8 @@ fn plan_gives_slices_of_free_shards_to_least_loaded_eligible_hosts() {
         ([Staying(0), Upgraded(0), Staying(0)], true, [0..0, 0..128, 0..0]),
     ] {
         let table = table(&hosts);
-        let claims = [1, 2, 3].map(|lease| plan(&table, lease, is_deploying, 8).claim);
-        assert_eq!(claims, expected.map(Vec::<u8>::from_iter), "{hosts:?}");
+        let taken = [1, 2, 3].map(|lease| plan(&table, lease, is_deploying, 8).take);
+        assert_eq!(taken, expected.map(Vec::<u8>::from_iter), "{hosts:?}");
     }
 }
 
@@ -79,7 +79,7 @@ fn plan_releases_shards_of_leaving_hosts_first_and_within_move_limit() {
 
 #[test]
 fn plan_beside_an_outdated_host_moves_only_shards_that_are_free_or_must_leave() {
-    for (first, claims, releases) in [
+    for (first, takes, releases) in [
         (Staying(128), [0, 0], [0, 0]),
         (Staying(100), [0, 28], [0, 0]),
         (Leaving(128), [0, 0], [8, 0]),
@@ -87,7 +87,7 @@ fn plan_beside_an_outdated_host_moves_only_shards_that_are_free_or_must_leave() 
         let mut table = table(&[first, Staying(0), Staying(0)]);
         table.outdated.insert(node(3));
         let plans = [1, 2].map(|lease| plan(&table, lease, false, 8));
-        assert_eq!(plans.each_ref().map(|plan| plan.claim.len()), claims, "{first:?}");
+        assert_eq!(plans.each_ref().map(|plan| plan.take.len()), takes, "{first:?}");
         assert_eq!(plans.map(|plan| plan.release), releases, "{first:?}");
     }
 }

@@ -279,7 +279,7 @@ impl WorkFailures {
 
     /// Counts the starts of missing processes as crashes, and takes back those of processes that have returned.
     ///
-    /// `live` must be at least as new as the claim of the process `own`. A host's offer and its claims end with the same lease,
+    /// `live` must be at least as new as the assignment of the process `own`. A host's offer and its assignments end with the same lease,
     /// so each process in `live` has then outlived its attempt.
     pub(crate) fn review(&mut self, own: u64, live: &LiveProcesses, now_ms: u64) -> CrashReview {
         let runs = |process: u64| process == own || live.contains_key(&process);

@@ -101,22 +101,22 @@ impl SessionCall {
 #[derive(Debug, Clone, Copy)]
 pub struct EntityClient<'a> {
     runtime: &'a EntityRuntime,
-    /// True if the owner may hold its reply back until the time limit. Its silence is then no sign of an outdated placement.
-    expects_silence: bool,
+    /// Time for which the owner may park a call. Meanwhile its silence is no sign of an outdated placement.
+    expected_silence: Duration,
 }
 
 impl<'a> EntityClient<'a> {
     /// Returns a caller with the sessions and the rights of a node.
     #[must_use]
     pub const fn new(runtime: &'a EntityRuntime) -> Self {
-        Self { runtime, expects_silence: false }
+        Self { runtime, expected_silence: Duration::ZERO }
     }
 
-    /// Returns a caller for requests that their entity [parks](crate::RowActions::parks).
+    /// Returns a caller for requests that their entity [parks](crate::CallParking) for at most this time.
     #[doc(hidden)]
     #[must_use]
-    pub const fn for_parked_calls(runtime: &'a EntityRuntime) -> Self {
-        Self { runtime, expects_silence: true }
+    pub const fn for_parked_calls(runtime: &'a EntityRuntime, wait: Duration) -> Self {
+        Self { runtime, expected_silence: wait }
     }
 
     /// Calls an entity, and returns its encoded reply.
@@ -326,8 +326,8 @@ impl<'a> EntityClient<'a> {
         deadline: Instant,
     ) -> Response {
         let silence = async {
-            let mut refresh_at = sent + REFRESH_DELAY;
-            while refresh_at < deadline && !self.expects_silence {
+            let mut refresh_at = sent + self.expected_silence + REFRESH_DELAY;
+            while refresh_at < deadline {
                 sleep_until(refresh_at.into()).await;
                 self.runtime.0.directory.refresh();
                 // The watch brings a move. A refresh only guards against a voter that is behind, so it becomes rare.

@@ -12,21 +12,23 @@ use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
 use macula_core::stopping::DrainHold;
 use macula_core::supervision::{ChildSpec, ChildSpecInternals as _, Shutdown, Worker};
 use macula_platform_entity::{
-    EntityAddress, EntityAddressInternals as _, EntityClient, EntityRuntimeInternals as _, Error,
+    EntityAddress, EntityAddressInternals as _, EntityRuntimeInternals as _, Error,
 };
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::attempt::AttemptRunner;
 use crate::client::{Jobs, LocalQueue, address};
+use crate::compat::SeparateWaits;
 use crate::config::QueueSpec;
-use crate::proto::{Input, JobPuller, Output, PULL_INTERVAL, STOP_TIMEOUT};
+use crate::limits::PULL_INTERVAL;
+use crate::proto::{Input, JobPuller, Output, STOP_TIMEOUT};
 use crate::record::JobClaim;
 use crate::rest::WorkerRest;
-use crate::rows::{JobEntry, decode, job_id};
+use crate::rows::{JobEntry, job_id};
 use crate::signal::{AttemptPhase, AttemptSignal};
-use crate::wire::{JobPull, QueueDeclaration, Request, TIMEOUT};
+use crate::wire::{JobPull, PullReply, QueueDeclaration, Request, TIMEOUT};
 use crate::worker_lease::WorkerLease;
 
 /// Time after which a suspect that still runs no longer keeps other suspects from its node.
@@ -121,7 +123,7 @@ struct QueueLink {
 
 impl QueueLink {
     /// Sends a declaration or a pull, and keeps its error for the health check.
-    async fn send<T: DeserializeOwned>(&self, mut request: Request, limit: Duration) -> Option<T> {
+    async fn send<T: DeserializeOwned>(&self, request: &mut Request, limit: Duration) -> Option<T> {
         let queue = &self.runner.queue;
         let mut reply = request.send(&self.jobs.0.entities, queue, limit).await;
         if let (Err(Error::Full(_)), Some(saves_space)) = (&reply, request.saves_space()) {
@@ -154,34 +156,36 @@ impl QueueLink {
         let node = self.jobs.0.telemetry.get().map(|telemetry| telemetry.node.clone());
         let declaration =
             QueueDeclaration { is_start, node, ..self.runner.spec.declaration.clone() };
-        let wait_ms = self.send(Request::Declare(declaration), TIMEOUT).await;
+        let wait_ms = self.send(&mut Request::Declare(declaration), TIMEOUT).await;
         self.is_declared.fetch_or(wait_ms.is_some(), Ordering::Relaxed);
         Input::Declared(wait_ms)
     }
 
-    async fn pull(self: Arc<Self>, pull: JobPull, timeout: Duration) -> Input {
-        let takes_suspect = !self.jobs.0.suspects.is_any_running();
-        let node = Some(self.jobs.0.entities.node_id());
-        let pull = JobPull { takes_suspect, node, ..pull };
-        Input::Pulled(self.send(Request::Pull(pull), timeout).await)
+    async fn pull(
+        self: Arc<Self>,
+        pull: JobPull,
+        timeout: Duration,
+        waits: Arc<SeparateWaits>,
+    ) -> Input {
+        let serial = pull.serial;
+        let mut request = Request::Pull(pull);
+        let mut reply = self.send(&mut request, timeout).await;
+        if let (Request::Pull(pull), Some(reply)) = (&request, &mut reply) {
+            waits.adapt(pull, reply).await;
+        }
+        Input::Pulled { serial, reply }
     }
 
-    async fn watch(self: Arc<Self>, worker: u64, running: Vec<JobClaim>) -> Input {
-        let queue = self.runner.queue.clone();
-        let request = Request::Watch { worker, running }.message();
-        let reply = EntityClient::for_parked_calls(&self.jobs.0.entities)
-            .call_idempotent(queue, request, PULL_INTERVAL)
-            .await;
-        Input::Watched(reply.ok().map(|reply| decode("the reply", &reply).unwrap_or(false)))
-    }
-
-    async fn wait(self: Arc<Self>, worker: u64) -> Input {
-        let queue = self.runner.queue.clone();
-        let request = Request::WaitAs(worker).message();
-        let reply = EntityClient::for_parked_calls(&self.jobs.0.entities)
-            .call_idempotent(queue, request, PULL_INTERVAL)
-            .await;
-        Input::Woken(reply.ok().map(drop))
+    /// Ends the wait of a pull whose worker has ended without a stop. Otherwise the next job would wait for that worker's lease.
+    async fn withdraw(self: Arc<Self>, waiting: JobPull) {
+        let last =
+            JobPull { serial: waiting.serial + 1, slots: 0, wait_ms: 0, replaces: None, ..waiting };
+        let request = Request::Pull(last);
+        drop(
+            request
+                .send::<PullReply>(&self.jobs.0.entities, &self.runner.queue, PULL_INTERVAL)
+                .await,
+        );
     }
 }
 
@@ -196,6 +200,11 @@ struct PullerEffects {
     cancels: BTreeMap<JobClaim, StartedAttempt>,
     drain_hold: Option<DrainHold>,
     rest: Arc<WorkerRest>,
+    separate_waits: Arc<SeparateWaits>,
+    /// Task of the last pull.
+    pull_task: Option<AbortHandle>,
+    /// The pull in flight, if it waits for a job. None of its jobs has started.
+    waiting: Option<JobPull>,
     tasks: JoinSet<()>,
     is_stopped: bool,
 }
@@ -224,6 +233,7 @@ impl PullerEffects {
         let rest = Arc::<WorkerRest>::default();
         let entities = link.jobs.0.entities.clone();
         let queue = link.runner.queue.clone();
+        let separate_waits = Arc::new(SeparateWaits::new(entities.clone(), queue.clone()));
         let declaration = link.creates_queue.then(|| link.runner.spec.declaration.clone());
         tasks.spawn(Arc::clone(&rest).follow(entities, queue, declaration, inbox.clone()));
 
@@ -233,18 +243,39 @@ impl PullerEffects {
             cancels: BTreeMap::new(),
             drain_hold: None,
             rest,
+            separate_waits,
+            pull_task: None,
+            waiting: None,
             tasks,
             is_stopped: false,
         }
     }
 
-    fn spawn(&mut self, work: impl Future<Output = Input> + Send + 'static) {
+    fn spawn(&mut self, work: impl Future<Output = Input> + Send + 'static) -> AbortHandle {
         while self.tasks.try_join_next().is_some() {}
         let inbox = self.inbox.clone();
-        self.tasks.spawn(async move { inbox.push_unbounded(work.await) });
+        self.tasks.spawn(async move { inbox.push_unbounded(work.await) })
+    }
+
+    fn pull(&mut self, pull: JobPull, timeout: Duration) {
+        self.cancels.retain(|_, attempt| attempt.signal.phase() != AttemptPhase::Over);
+        if let Some(replaced) = self.pull_task.take() {
+            replaced.abort();
+        }
+
+        let link = Arc::clone(&self.link);
+        let takes_suspect = !link.jobs.0.suspects.is_any_running();
+        let node = Some(link.jobs.0.entities.node_id());
+        let pull = JobPull { takes_suspect, node, ..pull };
+        let waits_for_job = pull.wait_ms > 0 && pull.slots > 0;
+        self.waiting = waits_for_job.then(|| pull.clone());
+
+        let waits = Arc::clone(&self.separate_waits);
+        self.pull_task = Some(self.spawn(link.pull(pull, timeout, waits)));
     }
 
     fn run(&mut self, claim: JobClaim, job: JobEntry, inbox: InputQueue<Input>) {
+        self.waiting = None;
         let link = Arc::clone(&self.link);
         let signal = AttemptSignal::default();
         let number = job.attempts().saturating_add(1);
@@ -287,34 +318,39 @@ impl Effects<JobPuller> for PullerEffects {
             Output::Declare => {
                 self.spawn(Arc::clone(&self.rest).declare(Box::pin(link.declare())));
             }
-            Output::Pull(pull, timeout) => {
-                self.cancels.retain(|_, attempt| attempt.signal.phase() != AttemptPhase::Over);
-                self.spawn(link.pull(pull, timeout));
-            }
-            Output::Wait(worker) => self.spawn(link.wait(worker)),
+            Output::Pull(pull, timeout) => self.pull(pull, timeout),
             Output::Run(claim, job) => self.run(claim, job, inbox.clone()),
             Output::Cancel(claim, cause) => self.cancel(claim, AttemptPhase::Over, &cause),
             Output::Revoke(claim) => {
                 let cause = "the job was cancelled, or its entity was deleted";
                 self.cancel(claim, AttemptPhase::Cancelled, cause);
             }
-            Output::Watch(worker, running) => self.spawn(link.watch(worker, running)),
-            Output::TakeHold(worker) => self.spawn(async move {
-                Input::Held(Box::pin(WorkerLease::take(&link.jobs.0.entities, worker)).await)
-            }),
-            Output::RenewHold(hold) => self.spawn(async move {
-                let renewed = Box::pin(hold.renew(&link.jobs.0.entities)).await;
-                Input::Held(renewed)
-            }),
-            Output::ReleaseHold(hold) => {
+            Output::TakeVoterLease(worker) => {
+                self.spawn(async move {
+                    Input::VoterLease(
+                        Box::pin(WorkerLease::take(&link.jobs.0.entities, worker)).await,
+                    )
+                });
+            }
+            Output::RenewVoterLease(lease) => {
+                self.spawn(async move {
+                    let renewed = Box::pin(lease.renew(&link.jobs.0.entities)).await;
+                    Input::VoterLease(renewed)
+                });
+            }
+            Output::ReleaseVoterLease(lease) => {
                 self.tasks
-                    .spawn(async move { Box::pin(hold.release(&link.jobs.0.entities)).await });
+                    .spawn(async move { Box::pin(lease.release(&link.jobs.0.entities)).await });
             }
             Output::Stopped => self.is_stopped = true,
         }
     }
 
     fn observe(&mut self, machine: &JobPuller) {
+        if !machine.awaits_reply() {
+            self.waiting = None;
+        }
+
         if !machine.has_claims() {
             self.drain_hold = None;
         } else if self.drain_hold.is_none() {
@@ -339,6 +375,9 @@ impl Drop for PullerEffects {
             if is_lost { "the connection to its worker is lost" } else { "its worker has ended" };
         for claim in self.cancels.keys() {
             self.cancel(*claim, AttemptPhase::Over, cause);
+        }
+        if let Some(waiting) = self.waiting.take() {
+            self.link.jobs.0.runtime.spawn(Arc::clone(&self.link).withdraw(waiting));
         }
         self.link.jobs.0.local.send_modify(|all| drop(all.remove(&self.link.name)));
     }

@@ -135,9 +135,7 @@ impl QueueInstance {
             growth: commit.growth,
             freed_len: commit.freed_len,
             needs_space: commit.needs_space,
-            parks: commit.parks,
             wakes: commit.wakes,
-            signals: commit.signals,
             is_wide,
             further_handled,
             ..rows.into_actions()

@@ -1,7 +1,15 @@
-//! Capabilities of workers. No other module decides what a peer can do.
+//! All that workers and owners of release 0.4.0 need. No other module decides what a peer can do.
 //!
-//! Jobs work beside the previous release only. No node has to ask what such a peer can do: each field that this release adds
-//! has a default that means "as before". What earlier releases have stored stays readable in these ways:
+//! Jobs work beside the previous release only. Each field that this release adds has a default that means "as before".
+//!
+//! A pull of release 0.4.0 never waits. Its worker parks two further calls, and pulls again when one of them ends:
+//! [`Request::WaitAs`] for a job, and [`Request::Watch`] for a cancellation.
+//!
+//! - An owner of this release [parks](park_wait) those calls. It reserves no job for such a worker, whose pull chooses its own.
+//! - A worker of this release makes those calls [in place of](SeparateWaits) the wait that such an owner has left out. So its
+//!   state machine sees one kind of owner.
+//!
+//! The data of earlier releases stays readable in these ways:
 //!
 //! | release 0.3.0 has stored | so an owner |
 //! |---|---|
@@ -10,10 +18,20 @@
 //! | a job with an entity's number and no `arrival` | orders it before all deletions |
 //! | a job without a report that does not name its entity | cannot delete it with that entity |
 
-use macula_platform_entity::Error;
-use serde::{Deserialize, Serialize};
+use std::future::pending;
+use std::time::Duration;
 
-use crate::wire::Request;
+use macula_core::network::BoxedFuture;
+use macula_platform_entity::{CallParking, EntityAddress, EntityClient, EntityRuntime, Error};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
+
+use crate::limits::PULL_INTERVAL;
+use crate::wire::{JobPull, PullReply, Request};
+
+/// Time for which a parked call that has failed still delays the next pull.
+const FAILURE_DELAY: Duration = Duration::from_millis(250);
 
 /// Ability of each worker since release 0.4.0, on which an owner relies.
 #[derive(Debug, Clone, Copy, derive_more::Display)]
@@ -42,19 +60,19 @@ impl WorkerCapability {
     }
 }
 
-/// Flag of the capability of reservations. This release always sets it, because nodes of release 0.4.0 read it.
+/// Capability of the sender of a pull or a reply. This release sets all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct ReservationFlag(bool);
+pub(crate) struct CapabilityFlag(bool);
 
-impl ReservationFlag {
-    /// Returns the value for a request without the field.
+impl CapabilityFlag {
+    /// Returns the value for a message without the field.
     pub(crate) const fn absent() -> Self {
         Self(false)
     }
 }
 
-impl Default for ReservationFlag {
+impl Default for CapabilityFlag {
     fn default() -> Self {
         Self(true)
     }
@@ -68,6 +86,91 @@ pub(crate) fn check_caller(queue: &str, request: &Request) -> Result<(), Error> 
     )))
 }
 
+/// Returns true if an owner may reserve jobs for the worker of a pull. A parked [`Request::WaitAs`] would not notice them.
+pub(crate) const fn may_reserve(pull: &JobPull) -> bool {
+    pull.waits_in_pulls.0
+}
+
+/// Returns the wait of a [`Request::WaitAs`]. Like a pull with free slots, that call is not parked while a job can start.
+pub(crate) const fn park_wait(worker: u64) -> CallParking {
+    CallParking { signal: worker, takes_any: true, wait: PULL_INTERVAL }
+}
+
+/// Returns the wait of a [`Request::Watch`].
+pub(crate) const fn park_watch(worker: u64, has_revoked: bool) -> Option<CallParking> {
+    if has_revoked {
+        return None;
+    }
+    Some(CallParking { signal: worker, takes_any: false, wait: PULL_INTERVAL })
+}
+
+/// Parked calls of one worker to an owner of release 0.4.0.
+pub(crate) struct SeparateWaits {
+    entities: EntityRuntime,
+    queue: EntityAddress,
+    /// The open [`Request::WaitAs`]. It outlasts its pull, because the owner would spend the wake for a job on an abandoned call.
+    job_wait: Mutex<Option<BoxedFuture<'static, ()>>>,
+}
+
+impl SeparateWaits {
+    pub(crate) fn new(entities: EntityRuntime, queue: EntityAddress) -> Self {
+        Self { entities, queue, job_wait: Mutex::default() }
+    }
+
+    /// Makes the reply of such an owner look like one of this release, and keeps it back for as long. The next pull gets the news.
+    pub(crate) async fn adapt(&self, pull: &JobPull, reply: &mut PullReply) {
+        if reply.parks_pulls.0 {
+            return;
+        }
+
+        // That owner lists the revoked claims as closed too.
+        reply.closed.retain(|claim| !reply.revoked.contains(claim));
+        if pull.wait().is_zero() || reply.has_news(pull) {
+            return;
+        }
+
+        let news = async {
+            tokio::select! {
+                biased;
+                () = self.until_job(pull) => {}
+                () = self.until_revoked(pull) => {}
+            }
+        };
+        Box::pin(timeout(pull.wait(), news)).await.unwrap_or_default();
+    }
+
+    async fn until_job(&self, pull: &JobPull) {
+        if pull.slots == 0 {
+            return pending().await;
+        }
+
+        let mut open = self.job_wait.lock().await;
+        open.get_or_insert_with(|| self.park(&Request::WaitAs(pull.worker))).await;
+        *open = None;
+    }
+
+    async fn until_revoked(&self, pull: &JobPull) {
+        let mut running = pull.held.clone();
+        running.retain(|claim| !pull.ending.contains(claim));
+        if running.is_empty() {
+            return pending().await;
+        }
+        self.park(&Request::Watch { worker: pull.worker, running }).await;
+    }
+
+    fn park(&self, request: &Request) -> BoxedFuture<'static, ()> {
+        let entities = self.entities.clone();
+        let queue = self.queue.clone();
+        let message = request.message();
+        Box::pin(async move {
+            let client = EntityClient::for_parked_calls(&entities, PULL_INTERVAL);
+            if client.call_idempotent(queue, message, PULL_INTERVAL).await.is_err() {
+                sleep(FAILURE_DELAY).await;
+            }
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
@@ -76,7 +179,6 @@ mod tests {
 
     use super::*;
     use crate::rows::{decode, encode};
-    use crate::wire::{JobPull, PullReply};
 
     #[derive(Deserialize)]
     #[serde(untagged)]

@@ -74,5 +74,8 @@ pub(crate) const BATCH_LEN: usize = 128 << 10;
 /// Length of the results or reports in a request from which it takes no further one, in bytes.
 pub(crate) const RESULTS_LEN: usize = 48 << 10;
 
+/// Longest time between two pulls of a worker that does not rest, and so the longest wait of a pull.
+pub(crate) const PULL_INTERVAL: Duration = Duration::from_secs(2);
+
 /// Time after a pull for which an owner may reserve jobs for its worker.
 pub(crate) const STANDBY_TTL: Duration = Duration::from_secs(60);

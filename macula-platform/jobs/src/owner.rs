@@ -68,7 +68,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use macula_core::machine::Machine;
-use macula_platform_entity::{Error, RowPage, TurnActions, TurnSignals};
+use macula_platform_entity::{Error, RowPage, TurnActions, TurnWakes};
 
 use crate::compat;
 use crate::record::QueueRecord;
@@ -145,11 +145,7 @@ pub(crate) struct QueueCommit {
     pub(crate) freed_len: usize,
     /// True if the commit must leave the reserve of a full store to the workers.
     pub(crate) needs_space: bool,
-    /// True if the reply waits until a job can start.
-    pub(crate) parks: bool,
-    /// True if a job can start, so that a parked call gets its reply.
-    pub(crate) wakes: bool,
-    pub(crate) signals: TurnSignals,
+    pub(crate) wakes: TurnWakes,
 }
 
 pub(crate) struct QueueOwner {
@@ -195,7 +191,6 @@ struct OpenQueueRequest {
     declares_queue: bool,
     /// True if a quota may refuse the commit.
     can_grow: bool,
-    parks: bool,
     is_pull: bool,
 }
 
@@ -472,7 +467,6 @@ impl QueueOwner {
             declares_queue: !txn.is_stored() && matches!(request, Request::Declare(_)),
             // Quotas refuse only calls, because the job in a message was stored before. So were the jobs that a rebuild counts.
             can_grow: is_call && !matches!(request, Request::Rebuild),
-            parks: matches!(request, Request::WaitAs(_)),
             is_pull: matches!(request, Request::Pull(_)),
             stage: QueueStage::Begin(request),
             runner: StepRunner::new(txn, mem::take(&mut self.cache)),
@@ -530,7 +524,6 @@ impl QueueOwner {
                 if !open.is_pull && !txn.writes().is_empty() {
                     self.standby.reserve(txn, now);
                 }
-                txn.signals.raised.extend(self.standby.signals());
                 txn.flush();
                 open.stage = QueueStage::Write { reply: mem::take(reply) };
             }
@@ -569,18 +562,20 @@ impl QueueOwner {
 
     fn commit(&mut self, open: OpenQueueRequest, reply: Bytes) -> Result<(), Error> {
         let (mut txn, cache) = open.runner.finish();
-        let now_ms = txn.now_ms();
-        let wakes = txn.record.ready_since_ms.is_some() && txn.record.capacity(now_ms) > 0;
+        standby::offer_startable(&mut txn);
+        if open.is_pull {
+            self.standby.note_parking(&txn.wakes);
+        }
         timer::set_reminder(&mut txn, self.silence.time_to_next(open.began_at))?;
 
         // A queue without work keeps no rows in memory.
-        if !txn.record.workers.is_empty() || wakes {
+        if !txn.record.workers.is_empty() || txn.wakes.wakes_one {
             self.cache = cache;
             self.cache.update(txn.writes());
         }
 
         let is_stored = txn.is_stored();
-        let FinishedTxn { mut record, window, writes, actions, signals, tally } = txn.finish();
+        let FinishedTxn { mut record, window, writes, actions, wakes, tally } = txn.finish();
         let mut added_len = tally.added_len;
         if !writes.is_empty() {
             record.version += 1;
@@ -604,9 +599,7 @@ impl QueueOwner {
             growth: if open.can_grow { growth } else { growth.min(0) },
             freed_len: tally.freed_len,
             needs_space: tally.needs_space,
-            parks: open.parks,
             wakes,
-            signals,
         }));
         self.phase = OwnerPhase::Cached { state, record, window };
         Ok(())

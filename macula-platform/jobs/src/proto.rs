@@ -1,9 +1,9 @@
 //! Worker of one queue on one node, as a state machine without IO.
 //!
 //! A worker has one pull in flight. Each pull renews the lease of all claims, brings results, and asks for as many jobs as
-//! there are free slots. An idle worker also has a parked call, whose reply says that a job can start.
-//! While the whole queue is idle, the worker [rests](crate::rest) and sends neither.
-//! Between the pulls for a long job, another parked call *watches* for its cancellation, also while all slots are busy.
+//! there are free slots. A pull also *waits*: the owner keeps its reply back until it has a job or a cancellation for the worker.
+//! That is the only way in which an owner wakes a worker. If the worker has news first, it *replaces* the waiting pull.
+//! While the whole queue is idle, the worker [rests](crate::rest) and sends no pull.
 //!
 //! # Invariants
 //!
@@ -14,6 +14,9 @@
 //! 5. A cancelled attempt has no result. So the next pull gives its job back, and no owner counts it.
 //!    Two kinds of claims end with [`AttemptEnd::Lost`] instead. A revoked one has to be named until its job has ended. One
 //!    whose lease has *lapsed* here has to be counted, because its job may be what blocks this worker.
+//! 6. Only the reply to the latest pull counts, and only a waiting pull is replaced. A pull that brings the end of an attempt
+//!    waits only if no other attempt runs. So the ends of attempts cannot keep a worker from its replies.
+//! 7. With claims, a wait ends a fifth of the lease after the sending of the last pull that has got a reply.
 //!
 //! # Safety of the lease
 //!
@@ -21,9 +24,10 @@
 //! lease. So [`Timer::Lease`] is right if owners that count all the time cannot get there earlier. Two events move it:
 //!
 //! - **A reply to a pull.** The count was zero after the sending of the pull. That gives four fifths of the lease.
-//! - **A renewal of the [hold](WorkerLease)**, which a worker takes when a reply is overdue. Beyond [`UNCHECKED_SILENCE_S`],
-//!   an owner counts a second only after a linearizable read has found no hold. So the count has stood still since the hold
-//!   was written, and the time that was left then is still left at the sending of the renewal.
+//!   The time for which the pull has waited is part of them.
+//! - **A renewal of the [voter lease](WorkerLease)**, which a worker takes when a reply is overdue. Beyond
+//!   [`UNCHECKED_SILENCE_S`], an owner counts a second only after a linearizable read has found no such lease. So the count has
+//!   stood still since that lease was written, and the time that was left then is still left at the sending of the renewal.
 //!
 //! A worker that is cut off from the owner and the voters gets neither, and stops in time. Voters without a quorum look the
 //! same to the worker, so it stops then too.
@@ -35,14 +39,11 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
 use macula_platform_entity::Error;
 
-use crate::limits::{RESULTS_LEN, STANDBY_TTL, UNCHECKED_SILENCE_S, ceil_ms};
+use crate::limits::{PULL_INTERVAL, RESULTS_LEN, STANDBY_TTL, UNCHECKED_SILENCE_S, ceil_ms};
 use crate::record::JobClaim;
 use crate::rows::JobEntry;
 use crate::wire::{AttemptEnd, JobPull, PullReply};
 use crate::worker_lease::WorkerLease;
-
-/// Longest time between two pulls.
-pub(crate) const PULL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Longest time between two declarations.
 pub(crate) const DECLARE_INTERVAL: Duration = Duration::from_secs(10);
@@ -50,18 +51,18 @@ pub(crate) const DECLARE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a failed request is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Time for which a result waits for those of other running jobs.
+/// Time for which a pull waits for the results of running jobs.
 const LINGER: Duration = Duration::from_millis(1);
 
-/// Time after a reply at which a worker watches for cancellations. Pulls bring them too, so short jobs cost no further call.
-const WATCH_DELAY: Duration = Duration::from_millis(25);
+/// As [`LINGER`], for a worker without a free slot. Its pull would only wait for cancellations, which short jobs can do without.
+const FULL_LINGER: Duration = Duration::from_millis(25);
 
-/// Limits of the time between two requests for the hold. Between them, it is a quarter of the time that a renewal gives.
-const HOLD_INTERVAL_MIN: Duration = Duration::from_millis(500);
-const HOLD_INTERVAL_MAX: Duration = Duration::from_secs(2);
+/// Limits of the time between two requests for the voter lease. Between them, it is a quarter of the time that a renewal gives.
+const VOTER_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const VOTER_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
-/// Time for which a worker keeps its hold for results alone. Other workers may reach an owner that this one does not.
-const RESULT_HOLD: Duration = Duration::from_secs(60);
+/// Time for which a worker keeps its voter lease for results alone. Other workers may reach an owner that this one does not.
+const RESULT_LEASE_MAX: Duration = Duration::from_secs(60);
 
 /// Time that cancelled handlers have to end in a stop.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -77,16 +78,15 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) enum Input {
     /// Time until the next tick, in milliseconds.
     Declared(Option<u64>),
-    Pulled(Option<PullReply>),
-    Woken(Option<()>),
-    /// True if the owner has revoked a claim.
-    Watched(Option<bool>),
+    Pulled {
+        serial: u64,
+        reply: Option<PullReply>,
+    },
     Ended(JobClaim, AttemptEnd),
     /// A handler has returned. A blocking one may do so long after its time limit.
     Freed,
-    Held(Result<WorkerLease, Error>),
-    /// A rest begins or ends. During a rest, the queue has no job that can start.
-    Rest(bool),
+    VoterLease(Result<WorkerLease, Error>),
+    Queue(QueueActivity),
     Drain(bool),
     /// An actor that the worker needs has started.
     DependencyStarted,
@@ -98,22 +98,27 @@ pub(crate) enum Input {
 #[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each job")]
 pub(crate) enum Output {
     Declare,
-    /// The reply is of no use after this time.
+    /// Sends a pull with this time limit, in place of one that is in flight.
     Pull(JobPull, Duration),
-    /// Parks a call for the worker with this id.
-    Wait(u64),
     Run(JobClaim, JobEntry),
     /// The text is the cause.
     Cancel(JobClaim, String),
     /// Ends an attempt whose job will not run again. The claim lasts until the attempt has ended.
     Revoke(JobClaim),
-    /// Watches these claims of the worker with this id.
-    Watch(u64, Vec<JobClaim>),
-    /// Takes a hold for the worker with this id.
-    TakeHold(u64),
-    RenewHold(WorkerLease),
-    ReleaseHold(WorkerLease),
+    /// Takes a voter lease for the worker with this id.
+    TakeVoterLease(u64),
+    RenewVoterLease(WorkerLease),
+    ReleaseVoterLease(WorkerLease),
     Stopped,
+}
+
+/// State of the whole queue, as far as the worker knows it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum QueueActivity {
+    #[default]
+    Busy,
+    /// No job runs or can start, and the worker will learn when that changes.
+    Idle,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,12 +126,13 @@ enum Timer {
     /// The claims are no longer safe.
     Lease,
     /// The reply to a pull is overdue.
-    Hold,
+    VoterLease,
     /// A stop gives back the jobs whose handlers have not ended.
     Abandon,
     Declare,
     Pull,
-    Watch,
+    /// The reply to a waiting pull is late.
+    Late,
     Stop,
 }
 
@@ -138,10 +144,53 @@ enum PullerPhase {
     Stopping,
 }
 
+/// Progress of the latest pull.
+#[derive(Debug, Clone, Copy, Default)]
+enum PullProgress {
+    /// No job runs before the queue knows the limits of this node.
+    #[default]
+    Undeclared,
+    /// The worker has never pulled.
+    Unused,
+    InFlight(SentPull),
+    /// The pull has no reply, and may have got claims.
+    Failed,
+    Answered(SentPull),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct SentPull {
+    at: Instant,
+    /// Time for which the owner may keep the reply back.
+    wait: Duration,
+    /// Number of the claims that the pull names.
+    claims: usize,
+    load: WorkerLoad,
+}
+
+/// Numbers of which the owner has to learn each change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct WorkerLoad {
+    free_slots: usize,
+    running: usize,
+}
+
+/// State of the claim of a running attempt. It only moves down this list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ClaimState {
+    Open,
+    /// [`Timer::Lease`] has cancelled the attempt.
+    Lapsed,
+    /// The job will not run again. The owner keeps the claim until the attempt has ended.
+    Revoked,
+    /// The owner has taken the job back.
+    Closed,
+}
+
 #[derive(Debug, Default)]
-struct HoldProgress {
+struct VoterLeaseProgress {
     taken: Option<WorkerLease>,
-    /// Time for which the claims are safe after a renewal of that hold.
+    /// Time for which the claims are safe after a renewal of that lease.
     time_left: Duration,
     /// Time at which the request in flight was sent.
     sent_at: Option<Instant>,
@@ -157,34 +206,20 @@ pub(crate) struct JobPuller {
     slots: usize,
     /// Number of the actors that the worker needs, and that do not run.
     missing_dependencies: usize,
-    /// True once the queue knows the limits of this node.
-    is_declared: bool,
-    /// Time until which the owner may reserve jobs for this worker.
-    standby_until: Option<Instant>,
-    /// True if the worker has begun or ceased to take jobs since its last pull.
-    has_changed: bool,
     phase: PullerPhase,
+    queue: QueueActivity,
+    /// Number of the latest pull.
     serial: u64,
-    /// Time at which the pull in flight was sent.
-    sent_at: Option<Instant>,
-    /// True if another pull has to follow that one at once.
-    pulls_again: bool,
-    /// True if the owner has claims of this worker, as of its last reply.
-    has_claims: bool,
-    /// Number of claims in the last pull, until it has a reply. Such a pull may have got further claims.
-    unanswered_claims: Option<usize>,
-    is_parked: bool,
-    is_resting: bool,
-    running: BTreeSet<JobClaim>,
-    /// Running claims that the owner has revoked.
-    revoked: BTreeSet<JobClaim>,
-    /// Running claims whose attempts [`Timer::Lease`] has cancelled.
-    lapsed: BTreeSet<JobClaim>,
-    is_watching: bool,
+    progress: PullProgress,
+    /// Time at which the last pull with a reply was sent.
+    renewed_at: Option<Instant>,
+    /// Number of the claims that the owner has for this worker, as of that reply.
+    open_claims: usize,
+    running: BTreeMap<JobClaim, ClaimState>,
     results: BTreeMap<JobClaim, AttemptEnd>,
     /// Time at which the last attempt has ended.
     ended_at: Option<Instant>,
-    hold: HoldProgress,
+    voter_lease: VoterLeaseProgress,
     timers: TimerQueue<Timer>,
     outputs: VecDeque<Output>,
 }
@@ -202,7 +237,11 @@ impl JobPuller {
     }
 
     pub(crate) const fn has_claims(&self) -> bool {
-        self.has_claims
+        self.open_claims > 0
+    }
+
+    pub(crate) const fn awaits_reply(&self) -> bool {
+        matches!(self.progress, PullProgress::InFlight(_))
     }
 
     /// Returns the time after a pull for which its claims are safe. The rest of the lease is the margin for clocks.
@@ -210,39 +249,42 @@ impl JobPuller {
         self.lease * 4 / 5
     }
 
+    /// Returns the time from which the reply to a pull is late.
+    fn late_at(&self, sent: SentPull) -> Instant {
+        sent.at + sent.wait + self.lease / 10
+    }
+
+    fn takes_jobs(&self) -> bool {
+        self.phase == PullerPhase::Running && self.missing_dependencies == 0
+    }
+
     fn free_slots(&self) -> usize {
-        let takes_jobs = self.phase == PullerPhase::Running && self.missing_dependencies == 0;
-        if takes_jobs { self.slots } else { 0 }
+        if self.takes_jobs() { self.slots } else { 0 }
     }
 
-    /// Returns true if a pull would neither bring nor get anything.
-    fn rests(&self) -> bool {
-        let has_work = self.has_claims || !self.running.is_empty() || !self.results.is_empty();
-        self.is_resting && !has_work && !self.has_changed && self.unanswered_claims.is_none()
+    fn load(&self) -> WorkerLoad {
+        WorkerLoad { free_slots: self.free_slots(), running: self.running.len() }
     }
 
-    fn end_rest(&mut self, now: Instant) {
-        // The rest stands for pulls with a reply, so a stop waits for the next one. No claim exists that this could prolong.
-        if self.rests() {
-            self.timers.set(Timer::Lease, now + self.safe_time());
-        }
-        self.is_resting = false;
-        self.pull_by(now);
+    fn has_work(&self) -> bool {
+        self.has_claims() || !self.running.is_empty() || !self.results.is_empty()
     }
 
-    /// Tells the owner of the free slots, also during a rest.
-    fn announce(&mut self, now: Instant) {
-        if self.is_declared {
-            self.has_changed = true;
-            self.pull_by(now);
+    /// Returns true if the owner may count on free slots of this worker, and reserve jobs for them.
+    fn is_on_standby(&self, now: Instant) -> bool {
+        match self.progress {
+            PullProgress::Undeclared | PullProgress::Unused => false,
+            PullProgress::InFlight(_) | PullProgress::Failed => true,
+            PullProgress::Answered(last) => last.load.free_slots > 0 && now < last.at + STANDBY_TTL,
         }
     }
 
     /// Returns true if the owner may have claims of this worker, for which a stop waits.
     fn may_have_claims(&self) -> bool {
         // A pull without a reply may have got claims. A stop waits for them, unless the owner seems to be out of reach.
+        let lacks_reply = matches!(self.progress, PullProgress::InFlight(_) | PullProgress::Failed);
         let expects_reply = self.serial == 1 || self.timers.get(Timer::Lease).is_some();
-        self.has_claims || (self.unanswered_claims.is_some() && expects_reply)
+        self.has_claims() || (lacks_reply && expects_reply)
     }
 
     fn stop(&mut self, now: Instant) {
@@ -250,17 +292,11 @@ impl JobPuller {
         self.cancel_all("its worker stops");
         self.timers.set(Timer::Abandon, now + CANCEL_TIMEOUT);
         self.timers.set(Timer::Stop, now + STOP_TIMEOUT);
-
-        // Without a last pull, the owner would reserve a job for this worker, and that job would be late.
-        self.standby_until.take_if(|until| *until <= now);
-        if self.standby_until.is_some() || self.sent_at.is_some() {
-            self.announce(now);
-        }
     }
 
     /// Ends the stop of a worker without claims, as soon as the owner knows of it.
     fn leave(&mut self, now: Instant) {
-        if self.standby_until.is_none() {
+        if !self.is_on_standby(now) {
             self.outputs.push_back(Output::Stopped);
         } else if let Some(until) = self.timers.get(Timer::Stop) {
             self.timers.set(Timer::Stop, until.min(now + LEAVE_TIMEOUT));
@@ -273,16 +309,53 @@ impl JobPuller {
         }
     }
 
-    fn pull(&mut self, now: Instant) {
-        self.pulls_again = self.sent_at.is_some();
-        // A worker that has never pulled has no claims. Without slots, it has nothing to ask for either.
-        let is_unused = self.serial == 0 && self.free_slots() == 0;
-        if self.pulls_again || is_unused || self.rests() {
-            return;
+    /// Decides whether a pull is sent. Each change of a premise sets a timer, which asks again.
+    fn needs_pull(&self, now: Instant) -> bool {
+        let has_slots = self.free_slots() > 0;
+        match self.progress {
+            PullProgress::Undeclared => false,
+            PullProgress::Unused => has_slots,
+            PullProgress::InFlight(sent) if sent.wait.is_zero() => false,
+            // A pull that the client repeats at a new owner would begin its wait again.
+            PullProgress::InFlight(sent) => sent.load != self.load() || now >= self.late_at(sent),
+            PullProgress::Failed => true,
+            PullProgress::Answered(_) if self.has_work() => true,
+            PullProgress::Answered(_) if has_slots => self.queue == QueueActivity::Busy,
+            // Without this pull, the owner would reserve a job for this worker, and that job would be late.
+            PullProgress::Answered(_) => self.is_on_standby(now),
+        }
+    }
+
+    /// Returns the time for which the next pull may wait at the owner.
+    fn allowed_wait(&self, now: Instant, pull: &JobPull) -> Duration {
+        let awaits_news = if self.running.is_empty() {
+            // The claims that the pull only names have results, which the next pull has to bring.
+            pull.slots > 0 && pull.held.is_empty()
+        } else {
+            // Invariant 6: the owner has no claim whose attempt has ended.
+            self.results.is_empty() && self.open_claims <= self.running.len()
+        };
+        // At the start and after a failure, the worker has to learn soon whether the queue responds.
+        let has_contact = match self.progress {
+            PullProgress::Answered(_) => true,
+            PullProgress::InFlight(sent) => now < self.late_at(sent),
+            PullProgress::Undeclared | PullProgress::Unused | PullProgress::Failed => false,
+        };
+        if !awaits_news || !has_contact {
+            return Duration::ZERO;
         }
 
+        let since = match self.renewed_at {
+            Some(renewed_at) if self.has_claims() => renewed_at,
+            _ => now,
+        };
+        (since + self.lease / 5).saturating_duration_since(now).min(PULL_INTERVAL)
+    }
+
+    /// Returns the next pull, with the whole state of the worker.
+    fn describe(&self) -> JobPull {
         // Results that do not fit into this pull are only named, so that their claims last.
-        let mut held = Vec::from_iter(self.running.iter().copied());
+        let mut held = Vec::from_iter(self.running.keys().copied());
         let mut results = Vec::new();
         let mut len = 0;
         for (claim, result) in &self.results {
@@ -295,122 +368,147 @@ impl JobPuller {
         }
         let unsent_results = self.results.len() - results.len();
 
-        self.serial += 1;
-        self.has_changed = false;
-        self.sent_at = Some(now);
-        self.unanswered_claims = Some(held.len() + results.len());
-
-        let pull = JobPull {
+        let ending = self.running.iter().filter(|(_, state)| **state >= ClaimState::Revoked);
+        JobPull {
             worker: self.id,
-            serial: self.serial,
+            serial: self.serial + 1,
             lease_s: ceil_ms(self.lease).div_ceil(1_000),
             held,
             results,
             // Each unsent result counts against the slots, so that results do not pile up behind new claims.
             slots: self.free_slots().saturating_sub(unsent_results),
+            ending: ending.map(|(claim, _)| *claim).collect(),
+            replaces: self.awaits_reply().then_some(self.serial),
             ..JobPull::default()
+        }
+    }
+
+    fn pull(&mut self, now: Instant) {
+        if !self.needs_pull(now) {
+            return;
+        }
+        // A rest stands for pulls with a reply, so a stop waits for the next one. No claim exists that this could prolong.
+        if matches!(self.progress, PullProgress::Answered(_)) && !self.has_work() {
+            self.extend_lease(now + self.safe_time());
+        }
+
+        let mut pull = self.describe();
+        let wait = self.allowed_wait(now, &pull);
+        pull.wait_ms = ceil_ms(wait);
+
+        // A pull that replaces a late one keeps its time limit, so that the health check learns of an outage as early.
+        let asked_at = match self.progress {
+            PullProgress::InFlight(replaced) if now >= self.late_at(replaced) => replaced.at,
+            _ => now,
         };
-        self.outputs.push_back(Output::Pull(pull, self.safe_time()));
+        let time_limit = (asked_at + self.safe_time()).saturating_duration_since(now);
+
+        let claims = pull.held.len() + pull.results.len();
+        self.serial = pull.serial;
+        let sent = SentPull { at: now, wait, claims, load: self.load() };
+        self.progress = PullProgress::InFlight(sent);
+        self.outputs.push_back(Output::Pull(pull, time_limit.max(self.lease / 5)));
+        if !wait.is_zero() {
+            self.timers.set(Timer::Late, self.late_at(sent));
+        }
     }
 
     fn finish_pull(&mut self, now: Instant, reply: Option<PullReply>) {
-        let Some((sent_at, PullReply { mut closed, jobs, pause_ms, revoked, .. })) =
-            self.sent_at.take().zip(reply)
-        else {
+        let PullProgress::InFlight(sent) = self.progress else {
+            unreachable!("each pull has one reply");
+        };
+        self.timers.clear(Timer::Late);
+        let Some(mut reply) = reply else {
+            self.progress = PullProgress::Failed;
             return self.timers.set(Timer::Pull, now + RETRY_DELAY);
         };
+        self.progress = PullProgress::Answered(sent);
+        let has_changed = sent.load != self.load();
 
-        // An owner of release 0.4.0 lists the revoked claims as closed too.
-        closed.retain(|claim| !revoked.contains(claim));
-        for claim in revoked {
-            if !self.running.contains(&claim) {
-                self.pulls_again = true;
-            } else if self.revoked.insert(claim) {
-                self.outputs.push_back(Output::Revoke(claim));
-            }
-        }
-
-        // The owner still holds each claim that the pull has named and the reply has not closed.
-        let named_claims = self.unanswered_claims.take().unwrap_or(0);
-        let has_open_claims = closed.len() < named_claims;
-        self.has_claims = has_open_claims || !jobs.is_empty();
-
-        // After a change, the last pull may have offered slots that the worker no longer has.
-        let is_on_standby = self.free_slots() > 0 || self.has_changed;
-        self.standby_until = is_on_standby.then(|| now + STANDBY_TTL);
-
-        self.renew_lease(now, sent_at);
-        for claim in closed {
-            self.results.remove(&claim);
-            if self.running.contains(&claim) {
-                let cause = "the queue has taken the job back";
-                self.outputs.push_back(Output::Cancel(claim, cause.to_owned()));
-            }
-        }
+        // The owner still has each claim that the pull has named and the reply has not closed.
+        self.open_claims = sent.claims.saturating_sub(reply.closed.len()) + reply.jobs.len();
+        self.renew_lease(now, sent);
+        self.close(&reply.closed);
+        let unknown_claims = self.revoke(&reply.revoked);
 
         // The next pull gives back the jobs that do not start.
-        let count = if now < sent_at + self.safe_time() { self.free_slots() } else { 0 };
-        let is_urgent =
-            self.pulls_again || self.has_changed || jobs.len() > count || !self.results.is_empty();
-        self.timers.set(Timer::Pull, sent_at + PULL_INTERVAL.min(self.lease / 5));
-        if is_urgent {
-            self.pull_by(if jobs.is_empty() { now } else { now + LINGER });
-        }
-
-        for (claim, job) in jobs.into_iter().take(count) {
+        let is_safe = now < sent.at + self.safe_time();
+        let started = if is_safe { self.free_slots().min(reply.jobs.len()) } else { 0 };
+        for (claim, job) in reply.jobs.drain(..started) {
             self.slots -= 1;
-            self.running.insert(claim);
+            self.running.insert(claim, ClaimState::Open);
             self.outputs.push_back(Output::Run(claim, job));
         }
-        if !self.running.is_empty() {
-            self.timers.set(Timer::Watch, now + WATCH_DELAY);
-        }
 
-        if let Some(pause_ms) = pause_ms {
-            self.pull_by(now + Duration::from_millis(pause_ms).min(PULL_INTERVAL));
-        } else if !is_urgent && self.free_slots() > 0 && !self.is_parked {
-            self.is_parked = true;
-            self.outputs.push_back(Output::Wait(self.id));
+        let gives_back = unknown_claims > 0 || !reply.jobs.is_empty();
+        let has_news = has_changed || gives_back || !self.results.is_empty();
+        let delay = match reply.pause_ms {
+            _ if has_news && started == 0 => Duration::ZERO,
+            _ if has_news => LINGER,
+            Some(pause_ms) => Duration::from_millis(pause_ms).min(PULL_INTERVAL),
+            None if self.free_slots() == 0 && !self.running.is_empty() => FULL_LINGER,
+            None if started > 0 => LINGER,
+            // An owner may reply at once although it has no job that fits this pull.
+            None => (sent.at + LINGER).saturating_duration_since(now),
+        };
+        self.timers.set(Timer::Pull, now + delay);
+    }
+
+    /// Forgets the results of claims that the owner no longer has, and cancels their attempts.
+    fn close(&mut self, closed: &[JobClaim]) {
+        for claim in closed {
+            self.results.remove(claim);
+            if let Some(state) = self.running.get_mut(claim) {
+                *state = ClaimState::Closed;
+                let cause = "the queue has taken the job back";
+                self.outputs.push_back(Output::Cancel(*claim, cause.to_owned()));
+            }
         }
     }
 
-    fn watch(&mut self) {
-        // The reply to either request sets the timer again.
-        if self.is_watching || self.sent_at.is_some() {
-            return;
+    /// Ends the attempts of revoked claims. Returns the number of those without an attempt, which the next pull has to end.
+    fn revoke(&mut self, revoked: &BTreeSet<JobClaim>) -> usize {
+        let mut without_attempt = 0;
+        for claim in revoked {
+            match self.running.get_mut(claim) {
+                None => without_attempt += 1,
+                Some(ClaimState::Revoked | ClaimState::Closed) => {}
+                Some(state) => {
+                    *state = ClaimState::Revoked;
+                    self.outputs.push_back(Output::Revoke(*claim));
+                }
+            }
         }
-
-        let claims = Vec::from_iter(self.running.difference(&self.revoked).copied());
-        if !claims.is_empty() {
-            self.is_watching = true;
-            self.outputs.push_back(Output::Watch(self.id, claims));
-        }
+        without_attempt
     }
 
-    fn finish_watch(&mut self, now: Instant, has_revoked: Option<bool>) {
-        self.is_watching = false;
-        match has_revoked {
-            Some(true) => self.pull_by(now),
-            // A signal and the time limit give the same reply. Another watch tells them apart, and needs no write.
-            Some(false) => self.timers.set(Timer::Watch, now + WATCH_DELAY),
-            // After a failure, the next watch waits for the reply to a pull.
-            None => {}
+    fn end_attempt(&mut self, now: Instant, claim: JobClaim, result: AttemptEnd) {
+        // After `Timer::Abandon`, the worker no longer knows the claim.
+        let state = self.running.remove(&claim);
+        let has_to_report = matches!(state, Some(ClaimState::Lapsed | ClaimState::Revoked));
+        if has_to_report || !matches!(result, AttemptEnd::Lost) {
+            self.results.insert(claim, result);
         }
+
+        self.ended_at = Some(now);
+        self.pull_by(if self.running.is_empty() { now } else { now + LINGER });
     }
 
     /// Cancels all attempts. Their claims are held until they have ended, because a handler may finish its work unaware.
     fn cancel_all(&mut self, cause: &str) {
         self.outputs
-            .extend(self.running.iter().map(|claim| Output::Cancel(*claim, cause.to_owned())));
+            .extend(self.running.keys().map(|claim| Output::Cancel(*claim, cause.to_owned())));
     }
 
     fn end_lease(&mut self) {
         // A stop has cancelled the attempts before, and counts nothing.
         if self.phase != PullerPhase::Stopping {
-            self.lapsed.clone_from(&self.running);
+            for state in self.running.values_mut() {
+                *state = ClaimState::Lapsed.max(*state);
+            }
         }
 
-        let detail = self.hold.error.take().map_or_else(
+        let detail = self.voter_lease.error.take().map_or_else(
             || "this node is too slow, or the voters do not respond".to_owned(),
             |error| error.to_string(),
         );
@@ -425,68 +523,73 @@ impl JobPuller {
         }
     }
 
-    /// Applies the reply to a pull to the lease and the hold.
-    fn renew_lease(&mut self, now: Instant, sent_at: Instant) {
-        self.extend_lease(sent_at + self.safe_time());
-        self.hold.error = None;
+    /// Applies the reply to a pull to the lease and the voter lease.
+    fn renew_lease(&mut self, now: Instant, sent: SentPull) {
+        self.renewed_at = Some(sent.at);
+        self.extend_lease(sent.at + self.safe_time());
+        self.voter_lease.error = None;
 
-        // While replies are slow, the hold stays: a new one would cost the voters three writes for each pull.
-        let slow_reply = self.lease / 10;
-        if !self.has_claims || now < sent_at + slow_reply {
-            self.release_hold();
+        // While replies are slow, the voter lease stays: a new one would cost the voters three writes for each pull.
+        if !self.has_claims() || now < self.late_at(sent) {
+            self.release_voter_lease();
         }
-        if self.has_claims {
-            self.timers.set(Timer::Hold, sent_at + self.lease / 5 + slow_reply);
+        if self.has_claims() {
+            self.timers.set(Timer::VoterLease, sent.at + self.lease / 5 + self.lease / 10);
         }
     }
 
-    fn request_hold(&mut self, now: Instant) {
+    fn request_voter_lease(&mut self, now: Instant) {
         // The job of a cancelled attempt loses nothing if another worker takes it.
         let has_result = self.results.values().any(|end| !matches!(end, AttemptEnd::Lost));
         let has_recent_result =
-            has_result && self.ended_at.is_some_and(|at| now < at + RESULT_HOLD);
+            has_result && self.ended_at.is_some_and(|at| now < at + RESULT_LEASE_MAX);
         let has_work = !self.running.is_empty() || has_recent_result;
         if !has_work {
-            self.release_hold();
-        } else if self.hold.sent_at.is_none() {
-            self.hold.sent_at = Some(now);
-            self.outputs.push_back(match self.hold.taken {
-                Some(hold) => Output::RenewHold(hold),
-                None => Output::TakeHold(self.id),
+            self.release_voter_lease();
+        } else if self.voter_lease.sent_at.is_none() {
+            self.voter_lease.sent_at = Some(now);
+            self.outputs.push_back(match self.voter_lease.taken {
+                Some(lease) => Output::RenewVoterLease(lease),
+                None => Output::TakeVoterLease(self.id),
             });
         }
     }
 
-    fn finish_hold(&mut self, now: Instant, result: Result<WorkerLease, Error>) {
-        let Some(sent_at) = self.hold.sent_at.take() else { return };
-        if self.timers.get(Timer::Hold).is_none() {
-            let wait = if result.is_ok() { self.hold.time_left / 4 } else { Duration::ZERO };
-            self.timers
-                .set(Timer::Hold, sent_at + wait.clamp(HOLD_INTERVAL_MIN, HOLD_INTERVAL_MAX));
+    fn finish_voter_lease(&mut self, now: Instant, result: Result<WorkerLease, Error>) {
+        let Some(sent_at) = self.voter_lease.sent_at.take() else {
+            unreachable!("each request to the voters has one reply");
+        };
+        if self.timers.get(Timer::VoterLease).is_none() {
+            let wait = if result.is_ok() { self.voter_lease.time_left / 4 } else { Duration::ZERO };
+            self.timers.set(
+                Timer::VoterLease,
+                sent_at + wait.clamp(VOTER_INTERVAL_MIN, VOTER_INTERVAL_MAX),
+            );
         }
 
-        self.hold.error = result.as_ref().err().cloned();
+        self.voter_lease.error = result.as_ref().err().cloned();
         match result {
-            Ok(hold) => self.hold.taken = Some(hold),
-            Err(Error::Conflict(_)) => return self.release_hold(),
+            Ok(lease) => self.voter_lease.taken = Some(lease),
+            Err(Error::Conflict(_)) => return self.release_voter_lease(),
             Err(_) => return,
         }
 
         // Only a pull can tell whether claims have outlasted the end of the lease.
-        let Some(until) = self.timers.get(Timer::Lease).filter(|until| now < *until) else {
-            return;
+        let until = match self.timers.get(Timer::Lease) {
+            Some(until) if now < until => until,
+            _ => return,
         };
-        // For a new hold, `time_left` is still zero.
-        self.extend_lease(sent_at + self.hold.time_left);
+        // For a new voter lease, `time_left` is still zero.
+        self.extend_lease(sent_at + self.voter_lease.time_left);
 
         let left_max = self.lease.saturating_sub(Duration::from_secs(UNCHECKED_SILENCE_S)) * 4 / 5;
         let left = until.saturating_duration_since(now).min(left_max);
-        self.hold.time_left = self.hold.time_left.max(left);
+        self.voter_lease.time_left = self.voter_lease.time_left.max(left);
     }
 
-    fn release_hold(&mut self) {
-        self.hold.time_left = Duration::ZERO;
-        self.outputs.extend(self.hold.taken.take().map(Output::ReleaseHold));
+    fn release_voter_lease(&mut self) {
+        self.voter_lease.time_left = Duration::ZERO;
+        self.outputs.extend(self.voter_lease.taken.take().map(Output::ReleaseVoterLease));
     }
 }
 
@@ -495,50 +598,44 @@ impl Machine for JobPuller {
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
+        let took_jobs = self.takes_jobs();
         match input {
             Input::Declared(wait_ms) => {
                 let wait = wait_ms.map_or(4 * RETRY_DELAY, Duration::from_millis);
                 self.timers.set(Timer::Declare, now + wait.min(DECLARE_INTERVAL));
-                // No job runs before the limits of this node are known to the queue.
-                if wait_ms.is_some() {
-                    self.is_declared = true;
+                if wait_ms.is_some() && matches!(self.progress, PullProgress::Undeclared) {
+                    self.progress = PullProgress::Unused;
                     self.pull_by(now);
                 }
             }
-            Input::Pulled(reply) => self.finish_pull(now, reply),
-            Input::Woken(reply) => {
-                self.is_parked = false;
-                self.pull_by(reply.map_or(now + RETRY_DELAY, |()| now));
+            Input::Pulled { serial, reply } if serial == self.serial => {
+                self.finish_pull(now, reply);
             }
-            Input::Watched(reply) => self.finish_watch(now, reply),
-            Input::Ended(claim, result) => {
-                self.running.remove(&claim);
-                self.ended_at = Some(now);
-                let is_revoked = self.revoked.remove(&claim);
-                let has_lapsed = self.lapsed.remove(&claim);
-                if is_revoked || has_lapsed || !matches!(result, AttemptEnd::Lost) {
-                    self.results.insert(claim, result);
+            // The pull that has replaced this one gets its jobs.
+            Input::Pulled { .. } => {}
+            Input::Ended(claim, result) => self.end_attempt(now, claim, result),
+            Input::Freed => {
+                self.slots += 1;
+                self.pull_by(now + LINGER);
+            }
+            Input::VoterLease(result) => self.finish_voter_lease(now, result),
+            Input::Queue(activity) => {
+                self.queue = activity;
+                if activity == QueueActivity::Busy {
+                    self.pull_by(now);
                 }
-                self.pull_by(if self.running.is_empty() { now } else { now + LINGER });
             }
-            Input::Freed => self.slots += 1,
-            Input::Held(result) => self.finish_hold(now, result),
-            Input::Rest(true) => self.is_resting = true,
-            Input::Rest(false) => self.end_rest(now),
-            Input::DependencyStarted => {
-                self.missing_dependencies -= 1;
-                self.announce(now);
-            }
-            Input::DependencyEnded => {
-                self.missing_dependencies += 1;
-                self.announce(now);
-            }
+            Input::DependencyStarted => self.missing_dependencies -= 1,
+            Input::DependencyEnded => self.missing_dependencies += 1,
             Input::Drain(_) if self.phase == PullerPhase::Stopping => {}
             Input::Drain(true) => self.phase = PullerPhase::Draining,
             Input::Drain(false) => self.phase = PullerPhase::Running,
             Input::Stop => self.stop(now),
         }
 
+        if took_jobs != self.takes_jobs() {
+            self.pull_by(now);
+        }
         if self.phase == PullerPhase::Stopping && !self.may_have_claims() {
             self.leave(now);
         }
@@ -548,10 +645,9 @@ impl Machine for JobPuller {
         while let Some(timer) = self.timers.due(now) {
             match timer {
                 Timer::Lease => self.end_lease(),
-                Timer::Hold => self.request_hold(now),
+                Timer::VoterLease => self.request_voter_lease(now),
                 Timer::Declare => self.outputs.push_back(Output::Declare),
-                Timer::Pull => self.pull(now),
-                Timer::Watch => self.watch(),
+                Timer::Pull | Timer::Late => self.pull(now),
                 Timer::Abandon => {
                     self.running.clear();
                     self.pull(now);

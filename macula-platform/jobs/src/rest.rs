@@ -1,7 +1,7 @@
-//! Rest of an idle worker: it follows its queue, and sends no pulls, waits or declarations meanwhile.
+//! Rest of an idle worker: it follows its queue, and sends no pulls or declarations meanwhile.
 //!
 //! A rest lasts only while the follower's reply says that no job can start. Any other reply, and any error, ends the rest, and
-//! the worker polls again. So a rest loses no wake-up that a follower would not lose.
+//! the worker pulls again. So a rest loses no wake-up that a follower would not lose.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, sleep_until};
 
-use crate::proto::{DECLARE_INTERVAL, Input};
+use crate::proto::{DECLARE_INTERVAL, Input, QueueActivity};
 use crate::rows::{decode, encode};
 use crate::wire::{IDLE_QUEUE_REQUEST, IdleReply, QueueDeclaration, Request, TIMEOUT};
 
-/// Time from the first declaration to the first try to rest. Many workers may start together, and must not all poll.
+/// Time from the first declaration to the first try to rest. Many workers may start together, and must not all pull.
 const START_DELAY: Duration = Duration::from_secs(1);
 
-/// Time between later tries. Meanwhile the worker has a parked call, which a job ends one round trip earlier than a rest.
+/// Time between later tries. Meanwhile the worker has a waiting pull, which gets a job without a further round trip.
 const REST_DELAY: Duration = Duration::from_secs(5);
 
 /// Longest time between two declarations with a schedule, because the clock of the owner may be set.
@@ -75,11 +75,11 @@ impl WorkerRest {
                     *self.accepted.lock() = None;
                 }
                 self.is_settled.send_replace(idle.is_settled);
-                worker.push_unbounded(Input::Rest(true));
+                worker.push_unbounded(Input::Queue(QueueActivity::Idle));
 
                 drop(follower.next_reply(TIMEOUT).await);
                 self.is_settled.send_replace(false);
-                worker.push_unbounded(Input::Rest(false));
+                worker.push_unbounded(Input::Queue(QueueActivity::Busy));
             }
 
             drop(follower);

@@ -35,4 +35,5 @@ mod reported;
 mod results;
 mod selections;
 mod spreading;
+mod wakes;
 mod worlds;

@@ -13,14 +13,14 @@ use macula_platform_entity::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::compat::ReservationFlag;
+use crate::compat::CapabilityFlag;
 use crate::cron::Cron;
 use crate::encoding::encoded_as_tuple;
-use crate::limits::{JOB_LEN_MAX, JOB_USER_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
+use crate::limits::{JOB_LEN_MAX, JOB_USER_LEN_MAX, PULL_INTERVAL, RUNNING_MAX, SCHEDULES_MAX};
 use crate::options::{OPTIONS, QueueOption};
 use crate::origin::TRACE_LEN_MAX;
 use crate::record::{ErasedEntities, JobClaim, QueueOptions};
-use crate::rows::{ENTITY_NUMBERS, JobDigest, JobEntry, decode, encode};
+use crate::rows::{ENTITY_NUMBERS, JobDigest, JobEntry, decode, encode, is_default};
 use crate::status::{JobPosition, JobState, StoredJob};
 
 /// Name of a message with a job of the request that deletes its entity. Such a job belongs to no entity.
@@ -47,9 +47,9 @@ pub(crate) enum Request {
     /// Body of a message whose name stands for its request. By itself, this has no effect.
     #[serde(rename = "wait")]
     Empty,
-    /// The empty reply comes when a job can start, or is reserved for this worker.
+    /// Wait for a job, of a worker of [release 0.4.0](crate::compat).
     WaitAs(u64),
-    /// The reply is true if one of these claims is revoked. Otherwise an empty reply comes when the worker should ask again.
+    /// Wait for a cancellation, of such a worker. The reply is true if one of these claims is revoked.
     Watch {
         worker: u64,
         running: Vec<JobClaim>,
@@ -235,7 +235,7 @@ pub(crate) struct DeclaredSchedule {
 encoded_as_tuple!(DeclaredSchedule: name, cron, body);
 
 /// Whole state of a worker. The owner takes back each claim that is missing here, and counts no attempt.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct JobPull {
     pub(crate) worker: u64,
     pub(crate) serial: u64,
@@ -245,8 +245,19 @@ pub(crate) struct JobPull {
     pub(crate) results: Vec<(JobClaim, AttemptEnd)>,
     pub(crate) slots: usize,
     pub(crate) takes_suspect: bool,
-    #[serde(default = "ReservationFlag::absent")]
-    pub(crate) takes_reserved: ReservationFlag,
+    #[serde(default = "CapabilityFlag::absent")]
+    pub(crate) takes_reserved: CapabilityFlag,
+    #[serde(default = "CapabilityFlag::absent")]
+    pub(crate) waits_in_pulls: CapabilityFlag,
+    /// Time for which the owner keeps a reply back that has no [news](PullReply::has_news).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) wait_ms: u64,
+    /// Claims among `held` of which the worker knows that they are revoked or closed.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) ending: BTreeSet<JobClaim>,
+    /// Serial of the waiting pull whose reply the worker will ignore. This pull gets its jobs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) replaces: Option<u64>,
     /// Node of the worker.
     #[serde(default)]
     pub(crate) node: Option<NodeId>,
@@ -260,11 +271,13 @@ pub(crate) struct PullReply {
     pub(crate) closed: Vec<JobClaim>,
     pub(crate) jobs: Vec<(JobClaim, JobEntry)>,
     #[serde(default)]
-    pub(crate) reserves: ReservationFlag,
+    pub(crate) reserves: CapabilityFlag,
+    #[serde(default = "CapabilityFlag::absent")]
+    pub(crate) parks_pulls: CapabilityFlag,
     /// Time for which the owner keeps the other ready jobs for other workers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pause_ms: Option<u64>,
-    /// Claims whose attempts have to end, and which last until then. An owner of release 0.4.0 also lists them as closed.
+    /// Claims whose attempts have to end, and which last until then.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) revoked: BTreeSet<JobClaim>,
 }
@@ -282,6 +295,29 @@ pub(crate) enum AttemptEnd {
     /// The worker has cancelled the attempt. Unless the claim is revoked, the lease has lapsed at the worker.
     /// An owner of release 0.4.0 only takes the job back.
     Lost,
+}
+
+impl JobPull {
+    /// Returns the time for which the owner may park this pull.
+    pub(crate) fn wait(&self) -> Duration {
+        Duration::from_millis(self.wait_ms).min(PULL_INTERVAL)
+    }
+}
+
+impl PullReply {
+    /// Returns true if the worker has to act on this reply, so that it must not be kept back.
+    pub(crate) fn has_news(&self, pull: &JobPull) -> bool {
+        let closed = BTreeSet::from_iter(&self.closed);
+        let has_unstored_result = pull.results.iter().any(|(claim, _)| !closed.contains(claim));
+        let ends_attempt =
+            pull.held.iter().any(|claim| closed.contains(claim) && !pull.ending.contains(claim));
+
+        !self.jobs.is_empty()
+            || self.pause_ms.is_some()
+            || has_unstored_result
+            || ends_attempt
+            || !self.revoked.is_subset(&pull.ending)
+    }
 }
 
 impl EnqueueReply {
@@ -489,7 +525,10 @@ impl Request {
                 | Self::Purge
         );
 
-        let client = EntityClient::new(entities);
+        let client = match self {
+            Self::Pull(pull) => EntityClient::for_parked_calls(entities, pull.wait()),
+            _ => EntityClient::new(entities),
+        };
         let reply = if is_idempotent {
             client.call_idempotent(to, message, timeout).await
         } else {

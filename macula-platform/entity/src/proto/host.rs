@@ -16,7 +16,7 @@
 //!    record is marked for the next commit. An entity with pending changes is queued for a commit, or waits for its last one.
 //! 5. **No early effect.** A reply, a publication or the notification of a receiver waits with the newest changes that its
 //!    turn has seen, and leaves when those are committed. Nothing waits with empty changes, which are never committed.
-//!    Only the empty reply to a parked call and the notice to a follower leave earlier, because neither shows a state.
+//!    Only the notice to a follower leaves earlier, because it shows no state.
 //! 6. **Single response.** Each admitted call holds one unit of `calls` until its response. Meanwhile the call is in one place
 //!    of its entity: queued, running, parked, or waiting for a commit or for the end of a deletion.
 //! 7. **Bounded memory.** At most `entities_max` entities are in memory. Only an idle one is evicted for another, and in an

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::wire;
@@ -219,23 +220,32 @@ pub struct RowActions {
     pub freed_len: usize,
     /// True if a full store refuses the commit, also without growth.
     pub needs_space: bool,
-    /// True if the call gets an empty reply later: when another request wakes it, or at its time limit.
-    pub parks: bool,
-    /// True if the call that has been parked for the longest time gets its reply now, before the commit.
-    pub wakes: bool,
-    /// Signals that the turn awaits or raises.
-    pub signals: TurnSignals,
+    /// Calls that the turn parks or wakes.
+    pub wakes: TurnWakes,
     /// True if the turn may have [many rows](crate::limits::WIDE_TURN_ROWS_MAX), and share its commit with further such turns.
     pub is_wide: bool,
     /// Number of the first [further messages](crate::EntityTurn::further_messages) that the turn has handled too.
     pub further_handled: usize,
 }
 
-/// Numbers by which a turn wakes certain parked calls of its entity.
+/// Calls that a turn parks or wakes. A woken call runs another turn, so its reply shows the change that has woken it.
 #[derive(Debug, Clone, Default)]
-pub struct TurnSignals {
-    /// Signal until which the call is parked. [`RowActions::wakes`] passes over such a call, unless it also has `parks`.
-    pub awaited: Option<u64>,
-    /// Signals whose calls get their empty replies now, before the commit.
-    pub raised: Vec<u64>,
+pub struct TurnWakes {
+    /// Wait of the turn's own call, which must be idempotent. The turn does not wake that call.
+    pub parking: Option<CallParking>,
+    /// Signals whose calls run again.
+    pub signals: Vec<u64>,
+    /// True if the longest parked call that [takes any wake](CallParking::takes_any) runs again.
+    pub wakes_one: bool,
+}
+
+/// Wait of a call for a later turn. Without a wake, the call gets the reply of its last turn.
+#[derive(Debug, Clone, Copy)]
+pub struct CallParking {
+    /// Number by which a turn wakes the call.
+    pub signal: u64,
+    /// True if [`TurnWakes::wakes_one`] may choose the call.
+    pub takes_any: bool,
+    /// Longest wait, from the first turn of the call on. The time limit of the call also ends the wait.
+    pub wait: Duration,
 }

@@ -104,16 +104,7 @@ pub(super) fn is_revoked(txn: &QueueTxn, claim: JobClaim) -> bool {
 pub(super) fn notify_workers(txn: &mut QueueTxn) {
     for (id, worker) in &txn.record.workers {
         if worker.claims.iter().any(|claim| is_revoked(txn, *claim)) {
-            txn.signals.raised.push(*id);
+            txn.wakes.signals.push(*id);
         }
     }
-}
-
-/// Returns true if one of a worker's attempts has to end. Otherwise the call waits for a signal to that worker.
-pub(super) fn watch(txn: &mut QueueTxn, worker: u64, running: &[JobClaim]) -> bool {
-    let has_revoked = running.iter().any(|claim| is_revoked(txn, *claim));
-    if !has_revoked {
-        txn.signals.awaited = Some(worker);
-    }
-    has_revoked
 }

@@ -8,17 +8,17 @@ use std::time::Duration;
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::Backoff;
-use macula_platform_entity::Error;
+use macula_platform_entity::{CallParking, Error};
 
 use super::cancellation::{end_revoked, is_revoked};
 use super::follow_up::SetAside;
 use super::lifecycle::{dead_letter, finish};
 use super::losses;
 use super::moves::prefetch_keys;
-use super::standby::PullRivals;
+use super::standby::{PullArrival, PullRivals};
 use super::step::{Progress, QueueStep, StepStop, TxnReader};
 use super::txn::QueueTxn;
-use super::window::NextJob;
+use super::window::{NextJob, ReadyWindow};
 use crate::history::{JobHistoryEntry, JobHistoryKind};
 use crate::limits::{BATCH_LEN, LOSSES_MAX, ceil_ms};
 use crate::record::{JobClaim, WorkerEntry};
@@ -43,7 +43,7 @@ const UNDECODED_MAX: u32 = 70;
 const SUSPECT_BACKOFF: Backoff =
     Backoff { jitter: 0.9, ..Backoff::exponential(Duration::from_secs(3), Duration::from_secs(3)) };
 
-/// Pull of a worker: the owner takes its state, and gives it jobs. A repeated pull changes nothing, and gets the same jobs.
+/// Pull of a worker: the owner takes its state, and gives it jobs. A pull that has got jobs gets the same ones again.
 pub(super) struct PullOperation {
     pull: JobPull,
     /// Claims that the pull names. After the results, only those are left that the worker no longer has.
@@ -76,43 +76,35 @@ impl PullOperation {
         let ended = pull.results.iter().map(|(claim, _)| claim);
         let named: BTreeSet<_> = pull.held.iter().chain(ended).copied().collect();
 
-        let worker = txn.record.workers.entry(pull.worker).or_default();
-        let is_repeated = pull.serial <= worker.serial;
+        // A pull that has got no job yet may get some in each of its turns.
+        let worker = worker_of(txn, &pull);
+        let has_jobs = worker.claims.iter().any(|claim| claim.serial == pull.serial);
+        let is_repeated = pull.serial < worker.serial || (pull.serial == worker.serial && has_jobs);
         if is_repeated {
             return Ok(Self::new(pull, &named - &worker.claims, PullStage::Reply));
         }
 
+        let was_silent = mem::take(&mut worker.silent_s) > 0;
         worker.lease_s = pull.lease_s;
-        worker.silent_s = 0;
         worker.node = pull.node;
+        let inherited = inherit_claims(worker, &pull);
+        let returned = returned_claims(worker, &pull, &named);
 
-        // The worker cannot name the jobs that are reserved for this pull. A late copy also meets those of later pulls.
-        let reserved = worker.claims.iter().filter(|claim| claim.serial == pull.serial).count();
-        let collects = (1..=pull.slots).contains(&reserved);
-        let is_returned = |claim: &JobClaim| match claim.serial.cmp(&pull.serial) {
-            Ordering::Less => !named.contains(claim),
-            Ordering::Equal => !collects,
-            Ordering::Greater => false,
-        };
-        let mut has_ready = txn.record.ready_since_ms.is_some();
-        for returned in Vec::from_iter(worker.claims.iter().copied().filter(is_returned)) {
+        // A pull that only collects or waits can be repeated without harm. So its serial is not stored, and it needs no commit.
+        let changes_claims = inherited > 0 || !returned.is_empty() || !pull.results.is_empty();
+        if changes_claims || was_silent {
+            worker.serial = pull.serial;
+        }
+
+        for claim in returned {
             // The end of a cancelled job writes rows, and so counts as one of the results.
-            if txn.window.find(returned.row, returned.job).is_some_and(|job| job.is_cancelled) {
-                pull.results.push((returned, AttemptEnd::Lost));
-                continue;
+            if txn.window.find(claim.row, claim.job).is_some_and(|job| job.is_cancelled) {
+                pull.results.push((claim, AttemptEnd::Lost));
+            } else {
+                worker_of(txn, &pull).claims.remove(&claim);
+                txn.window.set_claimed(claim, false);
             }
-
-            worker.claims.remove(&returned);
-            txn.window.set_claimed(returned, false);
-            has_ready = true;
         }
-
-        // A pull that only collects can be repeated without harm. So its serial is not stored, and it needs no commit.
-        if collects && !has_ready && pull.results.is_empty() {
-            return Ok(Self::new(pull, &named - &worker.claims, PullStage::Reply));
-        }
-        worker.serial = pull.serial;
-
         Ok(Self::new(pull, named, PullStage::Settle { index: 0 }))
     }
 
@@ -131,10 +123,21 @@ impl PullOperation {
 
         let count = slots.min(self.rivals.share(txn, claims));
         let reserved = reserved.iter().filter_map(|claim| txn.window.find(claim.row, claim.job));
-        PullStage::Claim {
-            chosen: txn.next_jobs().take(count).collect(),
-            reply_len: reserved.map(JobEntry::encoded_len).sum(),
+        let reply_len = reserved.map(JobEntry::encoded_len).sum();
+
+        let mut chosen: VecDeque<_> = txn.next_jobs().take(count).collect();
+        match self.rivals.arrival {
+            PullArrival::Sent => {}
+            // A worker that has ended during the wait costs its jobs a loss. So a job that has one goes only to a new pull.
+            PullArrival::Woken => {
+                let has_losses = |next: &NextJob| {
+                    txn.window.find(next.row, next.job).is_some_and(|job| job.failures.losses > 0)
+                };
+                chosen.truncate(chosen.iter().position(has_losses).unwrap_or(count));
+            }
+            PullArrival::Replaced => chosen.clear(),
         }
+        PullStage::Claim { chosen, reply_len }
     }
 
     fn reply(&self, txn: &mut QueueTxn) -> PullReply {
@@ -166,13 +169,52 @@ impl PullOperation {
             .extract_if(.., |(_, job)| job.is_cancelled || txn.record.erasures.of(job).is_some());
         revoked.extend(unsent.map(|(claim, _)| claim));
 
-        // While ready jobs are kept for others, each wait of this worker would end at once.
+        // While ready jobs are kept for others, no pull of this worker would wait.
         let leaves_jobs = jobs.len() < self.pull.slots
             && txn.window.unclaimed().next().is_some()
             && txn.record.capacity(txn.now_ms()) > 0;
         let pause = if leaves_jobs { self.rivals.pause() } else { None };
         PullReply { closed, jobs, pause_ms: pause.map(ceil_ms), revoked, ..PullReply::default() }
     }
+
+    /// Returns the wait of a pull whose reply has no news.
+    fn parking(&self, txn: &QueueTxn, reply: &PullReply) -> Option<CallParking> {
+        let pull = &self.pull;
+        // Jobs that are reserved for the next pull must not wait for the end of this one.
+        let has_successor = self.rivals.arrival == PullArrival::Replaced
+            || txn.record.workers.get(&pull.worker).is_some_and(|worker| {
+                worker.serial > pull.serial
+                    || worker.claims.iter().any(|it| it.serial > pull.serial)
+            });
+        if pull.wait().is_zero() || has_successor || reply.has_news(pull) {
+            return None;
+        }
+        Some(CallParking { signal: pull.worker, takes_any: pull.slots > 0, wait: pull.wait() })
+    }
+}
+
+/// Gives a pull the claims of the one that it replaces, so that their jobs count only once against the rate. Returns their number.
+fn inherit_claims(worker: &mut WorkerEntry, pull: &JobPull) -> usize {
+    let is_replaced = |claim: &JobClaim| Some(claim.serial) == pull.replaces;
+    let inherited = Vec::from_iter(worker.claims.extract_if(.., is_replaced));
+    worker.claims.extend(inherited.iter().map(|claim| JobClaim { serial: pull.serial, ..*claim }));
+    inherited.len()
+}
+
+/// Returns the claims that a pull gives back.
+fn returned_claims(
+    worker: &WorkerEntry,
+    pull: &JobPull,
+    named: &BTreeSet<JobClaim>,
+) -> Vec<JobClaim> {
+    // The worker cannot name the jobs that are reserved for this pull. A late copy also meets those of later pulls.
+    let reserved = worker.claims.iter().filter(|claim| claim.serial == pull.serial).count();
+    let is_returned = |claim: &JobClaim| match claim.serial.cmp(&pull.serial) {
+        Ordering::Less => !named.contains(claim),
+        Ordering::Equal => reserved > pull.slots,
+        Ordering::Greater => false,
+    };
+    worker.claims.iter().copied().filter(is_returned).collect()
 }
 
 impl QueueStep for PullOperation {
@@ -220,7 +262,11 @@ impl QueueStep for PullOperation {
                     self.stage = PullStage::Reply;
                 }
             }
-            PullStage::Reply => return Ok(Progress::Done(self.reply(txn))),
+            PullStage::Reply => {
+                let reply = self.reply(txn);
+                txn.wakes.parking = self.parking(txn, &reply);
+                return Ok(Progress::Done(reply));
+            }
         }
         Ok(Progress::Continue)
     }
@@ -236,14 +282,14 @@ pub(super) enum Recovery {
 /// Takes back one job of a worker whose lease has ended.
 pub(super) fn recover_one(txn: &mut QueueTxn) -> Result<Recovery, Error> {
     let mut lost = txn.record.workers.iter_mut().filter(|(_, worker)| worker.is_lost());
-    let Some((id, worker)) = lost.find(|(_, worker)| !worker.claims.is_empty()) else {
-        return Ok(Recovery::NoneLeft);
-    };
-    let pull = LastPull { worker: *id, serial: worker.serial };
+    let first = lost.find_map(|(id, worker)| Some((worker.claims.pop_first()?, *id, worker)));
+    let Some((claim, id, worker)) = first else { return Ok(Recovery::NoneLeft) };
+    let pull = LastPull { worker: id, serial: worker.serial };
     let node = worker.node;
-    let Some(claim) = worker.claims.pop_first() else { return Ok(Recovery::NoneLeft) };
 
-    if is_revoked(txn, claim) {
+    if txn.window.find(claim.row, claim.job).is_none() {
+        log_missing_job(txn, claim);
+    } else if is_revoked(txn, claim) {
         end_revoked(txn, claim)?;
     } else {
         count_loss(txn, claim, pull, node)?;
@@ -260,7 +306,7 @@ fn count_loss(
 ) -> Result<(), Error> {
     let now_ms = txn.now_ms();
     let saves_space = txn.saves_space();
-    let Some(job) = txn.window.get(claim.row, claim.job) else { return Ok(()) };
+    let job = claimed_job(&mut txn.window, claim);
     let attempt = job.attempts().saturating_add(1);
     losses::review(&mut job.failures, &txn.record, now_ms);
     job.failures.losses += 1;
@@ -291,7 +337,7 @@ fn count_loss(
 fn count_lapse(txn: &mut QueueTxn, claim: JobClaim, node: Option<NodeId>) -> Result<(), Error> {
     let now_ms = txn.now_ms();
     let saves_space = txn.saves_space();
-    let Some(job) = txn.window.get(claim.row, claim.job) else { return Ok(()) };
+    let job = claimed_job(&mut txn.window, claim);
     losses::review(&mut job.failures, &txn.record, now_ms);
     losses::count_lapse(&mut job.failures);
     if !saves_space {
@@ -304,14 +350,14 @@ fn count_lapse(txn: &mut QueueTxn, claim: JobClaim, node: Option<NodeId>) -> Res
 
 /// Frees a job whose loss is counted. A suspect gets the error, and is delayed or given up.
 fn offer_again(txn: &mut QueueTxn, claim: JobClaim, error: &str) -> Result<(), Error> {
-    if !txn.window.find(claim.row, claim.job).is_some_and(JobEntry::is_suspect) {
+    if !claimed_job(&mut txn.window, claim).is_suspect() {
         // The job keeps its place. A full store would have no space for an error.
         txn.window.set_claimed(claim, false);
         txn.touch(claim.row);
         return Ok(());
     }
 
-    let Some(mut job) = txn.take_ready(claim.row, claim.job) else { return Ok(()) };
+    let mut job = take_claimed_job(txn, claim);
     job.note_error(error);
     retry(txn, job.failures.losses, LOSSES_MAX, SUSPECT_BACKOFF, job)
 }
@@ -327,6 +373,28 @@ fn prefetch_results(txn: &TxnReader<'_>, pull: &JobPull, index: usize) -> Result
     let keys = ended.filter_map(|(claim, _)| txn.window.find(claim.row, claim.job)?.key.as_deref());
     let keys: Vec<_> = keys.collect();
     prefetch_keys(txn, &keys)
+}
+
+/// Logs the end of a claim without a job. The window has the rows of all claims, unless such a row is lost or undecodable.
+fn log_missing_job(txn: &QueueTxn, claim: JobClaim) {
+    let job = rows::job_id(txn.name(), claim.job);
+    tracing::warn!(
+        job,
+        "ended the claim of a job whose row is damaged: see `macula job rebuild --help`"
+    );
+}
+
+/// Returns a job that the request has found in the window before.
+fn claimed_job(window: &mut ReadyWindow, claim: JobClaim) -> &mut JobEntry {
+    window
+        .get(claim.row, claim.job)
+        .unwrap_or_else(|| unreachable!("{claim:?} has left the window"))
+}
+
+/// As [`claimed_job`], and removes the job from its row.
+fn take_claimed_job(txn: &mut QueueTxn, claim: JobClaim) -> JobEntry {
+    txn.take_ready(claim.row, claim.job)
+        .unwrap_or_else(|| unreachable!("{claim:?} has left the window"))
 }
 
 fn worker_of<'a>(txn: &'a mut QueueTxn, pull: &JobPull) -> &'a mut WorkerEntry {
@@ -350,7 +418,7 @@ fn hand_out(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<u
     // Most claims change only the record, and so fit into a commit that takes no further row.
     let has_capacity = txn.has_capacity();
     let now_ms = txn.now_ms();
-    let job = txn.window.get(claim.row, claim.job)?;
+    let job = claimed_job(&mut txn.window, claim);
     let needs_review = job.is_suspect() || !job.failures.lost_by.is_empty();
     let may_write_rows = job.unique.is_some() || needs_review;
     if may_write_rows && !has_capacity {
@@ -363,9 +431,8 @@ fn hand_out(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<u
 
     // A pull gets at most one suspect. The others are delayed, so that the jobs behind them can start.
     if job.is_suspect() && !mem::take(&mut pull.takes_suspect) {
-        if let Some(job) = txn.take_ready(claim.row, claim.job) {
-            back_off(txn, job, SUSPECT_BACKOFF, 1);
-        }
+        let job = take_claimed_job(txn, claim);
+        back_off(txn, job, SUSPECT_BACKOFF, 1);
         return Some(0);
     }
 
@@ -389,7 +456,9 @@ fn hand_out(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<u
     }
 
     txn.record.note_start(txn.now_ms());
-    worker_of(txn, pull).claims.insert(claim);
+    let worker = worker_of(txn, pull);
+    worker.serial = pull.serial;
+    worker.claims.insert(claim);
     Some(job_len)
 }
 
@@ -400,14 +469,17 @@ fn settle(
     result: &AttemptEnd,
     node: Option<NodeId>,
 ) -> Result<(), Error> {
+    if txn.window.find(claim.row, claim.job).is_none() {
+        log_missing_job(txn, claim);
+        return Ok(());
+    }
+
     // A late follower finds the output by the node, also after a cancellation. A full store has no space for that.
     let keeps_node = txn.record.options.result_ttl_ms > 0 && !txn.saves_space();
     let last_node = if keeps_node { node.map(Box::new) } else { None };
 
     if is_revoked(txn, claim) {
-        if let Some(job) = txn.window.get(claim.row, claim.job) {
-            job.node = last_node;
-        }
+        claimed_job(&mut txn.window, claim).node = last_node;
         return end_revoked(txn, claim);
     }
 
@@ -415,7 +487,7 @@ fn settle(
         return count_lapse(txn, claim, node);
     }
 
-    let Some(mut job) = txn.take_ready(claim.row, claim.job) else { return Ok(()) };
+    let mut job = take_claimed_job(txn, claim);
     job.node = last_node;
     note_failure(txn, &mut job, result, node);
 

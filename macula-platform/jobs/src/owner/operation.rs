@@ -7,7 +7,7 @@ use macula_platform_entity::Error;
 use serde::Serialize;
 
 use super::admission::EnqueueOperation;
-use super::cancellation::{self, CancelOperation};
+use super::cancellation::{CancelOperation, is_revoked};
 use super::claims::PullOperation;
 use super::clearing::ClearOperation;
 use super::declaration::{DeclarationTimes, DeclareStep, unset_option};
@@ -18,10 +18,10 @@ use super::lookup::{self, ChangeOneOperation};
 use super::rebuild::RebuildOperation;
 use super::repair::{self, ChangeOperation};
 use super::retention;
-use super::standby::job_signal;
 use super::step::{Progress, QueueStep, ReadPreparation, StepRunner, StepStop, TxnReader};
 use super::timer::TimerOperation;
 use super::txn::QueueTxn;
+use crate::compat;
 use crate::rows::encode;
 use crate::status::JobState;
 use crate::wire::{QueueDeclaration, Request};
@@ -62,10 +62,12 @@ impl QueueOperation {
             Request::Enqueue(jobs) => Self::Enqueue(EnqueueOperation::begin(txn, jobs, is_call)?),
             Request::Pull(pull) => Self::Pull(PullOperation::begin(txn, pull)?),
             Request::Watch { worker, running } => {
-                Self::Done(encode(&cancellation::watch(txn, worker, &running)))
+                let has_revoked = running.iter().any(|claim| is_revoked(txn, *claim));
+                txn.wakes.parking = compat::park_watch(worker, has_revoked);
+                Self::Done(encode(&has_revoked))
             }
             Request::WaitAs(worker) => {
-                txn.signals.awaited = Some(job_signal(worker));
+                txn.wakes.parking = Some(compat::park_wait(worker));
                 Self::Done(encode(&()))
             }
             Request::Cancel { job } => Self::Cancel(CancelOperation { job, is_call }),

@@ -1,26 +1,31 @@
-//! Workers with free slots, and the spreading of jobs over them.
+//! Workers with free slots, their wakes, and the spreading of jobs over them.
 //!
-//! A commit that makes jobs ready also *reserves* them: it stores claims for the next pulls of the workers with the fewest jobs.
-//! Such a pull then needs no write. A pull that chooses its own jobs leaves the other workers their share.
+//! A commit that makes jobs ready also *reserves* them: it stores claims for the workers with the fewest jobs, and wakes their
+//! parked pulls. Such a pull runs again, needs no write, and replies with that commit. The claims of a worker without a parked
+//! pull are for its next one. A pull that chooses its own jobs leaves the other workers their share.
 //!
 //! # Invariants
 //!
 //! 1. In the record, a reservation is a claim like any other. So the next owner assumes that its job runs.
 //! 2. A pull gives back only the claims of earlier pulls, and those for which it has no slots.
-//! 3. Only the activation that has made a reservation ends it early, and only if the pull for it has not arrived. No worker can
-//!    know of that job, so no attempt counts.
+//! 3. Only the activation that has made a reservation ends it early, and only if the pull for it has not run since. A pull is
+//!    parked only while it has no claims. So no worker can know of that job, and no attempt counts.
+//! 4. While a job can start, each request wakes one parked pull with free slots, and parks none.
+//! 5. Only a change raises the signal of a worker, which is its id. Otherwise parked calls would wake each other without an end.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use macula_platform_entity::TurnWakes;
 
-use super::cancellation::is_revoked;
 use super::txn::QueueTxn;
 use super::window::NextJob;
-use crate::limits::{BATCH_LEN, STANDBY_TTL};
+use crate::compat;
+use crate::limits::{BATCH_LEN, PULL_INTERVAL, STANDBY_TTL};
 use crate::record::{JobClaim, QueueRecord, WorkerEntry};
+use crate::rows::JobEntry;
 use crate::status::JobState;
 use crate::wire::{JobPull, check_lease};
 
@@ -51,19 +56,43 @@ pub(super) struct StandbyWorkers {
 /// Worker as of its last pull.
 struct StandbyWorker {
     serial: u64,
+    /// Time of the first turn of that pull.
     pulled_at: Instant,
+    /// End of the wait of that pull, if its last turn has parked it. The host ends the wait a moment later.
+    parked_until: Option<Instant>,
     lease_s: u64,
     node: Option<NodeId>,
-    /// Number of its free and its busy slots.
+    /// Number of its free and its busy slots; zero if it takes no reserved job.
     slots: usize,
-    /// Time of the first reservation for its next pull, and the length of all reserved jobs.
-    reserved_at: Option<Instant>,
-    reserved_len: usize,
+    reservation: Option<JobReservation>,
+}
+
+/// Claims that no pull has collected yet.
+#[derive(Clone, Copy)]
+struct JobReservation {
+    /// Number of the pull that gets them.
+    serial: u64,
+    /// Time of the first claim.
+    at: Instant,
+    /// Length of their jobs.
+    len: usize,
+}
+
+/// Way in which a pull has come to its turn.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum PullArrival {
+    #[default]
+    Sent,
+    /// The pull was parked, so its worker may have ended meanwhile.
+    Woken,
+    /// A later pull of the worker has arrived, so the worker ignores the reply.
+    Replaced,
 }
 
 /// Competitors of a pull for the ready jobs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct PullRivals {
+    pub(super) arrival: PullArrival,
     count: usize,
     claims: usize,
     free_slots: usize,
@@ -95,16 +124,15 @@ impl PullRivals {
 
 impl StandbyWorkers {
     /// Notes the arrival of a pull, and returns its rivals.
-    pub(super) fn note_pull(&mut self, txn: &QueueTxn, pull: &JobPull, now: Instant) -> PullRivals {
-        let known = self.workers.get(&pull.worker);
-        if known.is_none_or(|known| known.serial < pull.serial) {
-            self.workers.remove(&pull.worker);
-            if self.workers.len() < STANDBY_MAX && can_stand_by(txn, pull) {
-                self.workers.insert(pull.worker, StandbyWorker::new(pull, now));
-            }
-        }
+    pub(super) fn note_pull(
+        &mut self,
+        txn: &mut QueueTxn,
+        pull: &JobPull,
+        now: Instant,
+    ) -> PullRivals {
+        let arrival = self.update_worker(txn, pull, now);
 
-        let mut rivals = PullRivals { waking: self.waking(now), ..PullRivals::default() };
+        let mut rivals = PullRivals { arrival, waking: self.waking(now), ..PullRivals::default() };
         for (id, worker) in self.workers.iter().filter(|(id, _)| **id != pull.worker) {
             let claims = claim_count(&txn.record, *id);
             if claims < worker.slots {
@@ -116,6 +144,49 @@ impl StandbyWorkers {
         rivals
     }
 
+    fn update_worker(&mut self, txn: &mut QueueTxn, pull: &JobPull, now: Instant) -> PullArrival {
+        let mut worker = StandbyWorker::new(txn, pull, now);
+        let Some(known) = self.workers.get_mut(&pull.worker) else {
+            // A worker without slots is kept only to recognize the pulls that it replaces.
+            let is_needed = worker.slots > 0 || pull.replaces.is_some();
+            if is_needed && self.workers.len() < STANDBY_MAX {
+                self.workers.insert(pull.worker, worker);
+            }
+            return PullArrival::Sent;
+        };
+
+        let arrival = match pull.serial.cmp(&known.serial) {
+            Ordering::Less => return PullArrival::Replaced,
+            Ordering::Equal => {
+                worker.pulled_at = known.pulled_at;
+                if let Some(reservation) = known.reservation
+                    && reservation.serial > pull.serial
+                {
+                    worker.reservation = Some(reservation);
+                }
+                PullArrival::Woken
+            }
+            Ordering::Greater => {
+                // The replaced pull leaves the host with its next turn.
+                if known.is_parked(now) {
+                    txn.wakes.signals.push(pull.worker);
+                }
+                PullArrival::Sent
+            }
+        };
+        *known = worker;
+        arrival
+    }
+
+    /// Ends a pull: notes whether the host parks it.
+    pub(super) fn note_parking(&mut self, wakes: &TurnWakes) {
+        if let Some(parking) = wakes.parking
+            && let Some(worker) = self.workers.get_mut(&parking.signal)
+        {
+            worker.parked_until = Some(worker.pulled_at + parking.wait);
+        }
+    }
+
     /// Begins a request: takes back the jobs that were not collected in time, and forgets silent workers.
     pub(super) fn expire(&mut self, txn: &mut QueueTxn, now: Instant) {
         if has_work(&txn.record) {
@@ -123,13 +194,14 @@ impl StandbyWorkers {
         }
 
         let mut has_returned_jobs = false;
-        self.workers.retain(|id, worker| match worker.reserved_at {
+        self.workers.retain(|id, worker| match worker.reservation {
+            None if worker.slots == 0 => now < worker.pulled_at + PULL_INTERVAL,
             None => now < worker.pulled_at + STANDBY_TTL,
-            Some(at) if now < at + RESERVATION_TTL => true,
+            Some(reservation) if now < reservation.at + RESERVATION_TTL => true,
             // The host may discard this commit, so the worker stays until a request finds its claims gone.
-            Some(_) => {
+            Some(reservation) => {
                 worker.slots = 0;
-                let had_claims = take_back(txn, *id, worker.serial + 1);
+                let had_claims = take_back(txn, *id, reservation.serial);
                 has_returned_jobs |= had_claims;
                 had_claims
             }
@@ -140,7 +212,7 @@ impl StandbyWorkers {
             txn.record.remove_idle_workers();
             for (id, worker) in &mut self.workers {
                 worker.slots = 0;
-                txn.signals.raised.push(job_signal(*id));
+                txn.wakes.signals.push(*id);
             }
         }
     }
@@ -191,19 +263,15 @@ impl StandbyWorkers {
         let mut jobs = jobs.into_iter();
         for id in takers {
             if let Some(worker) = self.workers.get_mut(&id)
-                && worker.reserved_len < BATCH_LEN
+                && worker.reserved_len() < BATCH_LEN
                 && let Some(next) = jobs.next()
-                && !worker.reserve(txn, id, next, now)
             {
-                break;
+                if !is_reservable(txn, &next) {
+                    break;
+                }
+                worker.reserve(txn, id, next, now);
             }
         }
-    }
-
-    /// Returns the signals for the workers that have jobs to collect. Each request raises them, because a wait may come late.
-    pub(super) fn signals(&self) -> impl Iterator<Item = u64> {
-        let reserved = self.workers.iter().filter(|(_, worker)| worker.reserved_at.is_some());
-        reserved.map(|(id, _)| job_signal(*id))
     }
 
     fn waking(&self, now: Instant) -> Option<Duration> {
@@ -212,36 +280,43 @@ impl StandbyWorkers {
 }
 
 impl StandbyWorker {
-    const fn new(pull: &JobPull, now: Instant) -> Self {
+    fn new(txn: &QueueTxn, pull: &JobPull, now: Instant) -> Self {
+        let slots = pull.slots.saturating_add(pull.held.len());
         Self {
             serial: pull.serial,
             pulled_at: now,
+            parked_until: None,
             lease_s: pull.lease_s,
             node: pull.node,
-            slots: pull.slots.saturating_add(pull.held.len()),
-            reserved_at: None,
-            reserved_len: 0,
+            slots: if can_stand_by(txn, pull) { slots } else { 0 },
+            reservation: None,
         }
     }
 
-    const fn has_space(&self, claims: usize) -> bool {
-        claims < self.slots && self.reserved_len < BATCH_LEN
+    fn is_parked(&self, now: Instant) -> bool {
+        self.parked_until.is_some_and(|until| now < until)
     }
 
-    /// Claims a job for the next pull. Returns false if the start of that job changes its row, which only a pull does.
-    fn reserve(&mut self, txn: &mut QueueTxn, id: u64, next: NextJob, now: Instant) -> bool {
-        let claim = JobClaim { row: next.row, job: next.job, serial: self.serial + 1 };
-        if is_revoked(txn, claim) {
-            return false;
-        }
-        let Some(job) = txn.window.get(claim.row, claim.job) else { return false };
-        if job.unique.is_some() || job.failures.losses > 0 {
-            return false;
-        }
+    fn reserved_len(&self) -> usize {
+        self.reservation.map_or(0, |reservation| reservation.len)
+    }
 
-        job.is_claimed = true;
-        self.reserved_len += job.encoded_len();
-        self.reserved_at.get_or_insert(now);
+    fn has_space(&self, claims: usize) -> bool {
+        claims < self.slots && self.reserved_len() < BATCH_LEN
+    }
+
+    /// Claims a job for the parked pull, or else for the next one.
+    fn reserve(&mut self, txn: &mut QueueTxn, id: u64, next: NextJob, now: Instant) {
+        let serial = if self.is_parked(now) { self.serial } else { self.serial + 1 };
+        let reservation =
+            self.reservation.get_or_insert(JobReservation { serial, at: now, len: 0 });
+        let claim = JobClaim { row: next.row, job: next.job, serial: reservation.serial };
+
+        reservation.len += txn.window.find(claim.row, claim.job).map_or(0, JobEntry::encoded_len);
+        txn.window.set_claimed(claim, true);
+        if txn.wakes.signals.last() != Some(&id) {
+            txn.wakes.signals.push(id);
+        }
 
         // The record gets all that the pull would write.
         let now_ms = txn.now_ms();
@@ -255,13 +330,26 @@ impl StandbyWorker {
         entry.started_ms.insert(claim.serial, now_ms);
         txn.record.counted_ms.get_or_insert(now_ms);
         txn.record.overtaken = next.overtaken;
-        true
     }
 }
 
-/// Returns the signal that ends a worker's wait for jobs. The id itself is the signal of its cancellations.
-pub(super) const fn job_signal(worker: u64) -> u64 {
-    !worker
+/// Ends a request, and keeps invariant 4. Only now is it known whether a job can start that is not reserved.
+pub(super) fn offer_startable(txn: &mut QueueTxn) {
+    let can_start = txn.record.ready_since_ms.is_some() && txn.record.capacity(txn.now_ms()) > 0;
+    txn.wakes.wakes_one = can_start;
+    if can_start && txn.wakes.parking.is_some_and(|parking| parking.takes_any) {
+        txn.wakes.parking = None;
+    }
+}
+
+/// Returns false if the start of a job changes its row, which only a pull does.
+fn is_reservable(txn: &QueueTxn, next: &NextJob) -> bool {
+    let Some(job) = txn.window.find(next.row, next.job) else {
+        debug_assert!(false, "the next jobs are in the window");
+        return false;
+    };
+    let is_revoked = job.is_cancelled || txn.record.erasures.of(job).is_some();
+    !is_revoked && job.unique.is_none() && job.failures.losses == 0
 }
 
 /// Returns true if a pull has free slots, and the record knows of no later one.
@@ -270,7 +358,7 @@ fn can_stand_by(txn: &QueueTxn, pull: &JobPull) -> bool {
         stored.serial <= pull.serial && stored.claims.iter().all(|it| it.serial <= pull.serial)
     });
     let is_valid = pull.serial < u64::MAX && check_lease(txn.name(), pull.lease_s).is_ok();
-    pull.slots > 0 && is_latest && is_valid
+    pull.slots > 0 && is_latest && is_valid && compat::may_reserve(pull)
 }
 
 /// Ends the claims for one pull. Returns true if there were any.

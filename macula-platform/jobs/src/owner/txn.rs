@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_platform_entity::limits::FREED_LEN;
 use macula_platform_entity::{
-    EntityAddress, EntityMessage, Error, RowPage, TurnActions, TurnSignals,
+    EntityAddress, EntityMessage, Error, RowPage, TurnActions, TurnWakes,
 };
 use serde::Serialize;
 
@@ -43,8 +43,8 @@ pub(super) struct QueueTxn {
     pub(super) results: UnwrittenResults,
     /// `None` until the request has missed a job in the index.
     pub(super) unindexed: Option<UnindexedJobs>,
-    /// Signals to workers, by their ids.
-    pub(super) signals: TurnSignals,
+    /// Parked calls that the request wakes, and its own wait. The signal of a worker is its id.
+    pub(super) wakes: TurnWakes,
     facts: RequestFacts,
     writes: WrittenRows,
     follow_ups: VecDeque<FollowUp>,
@@ -93,7 +93,7 @@ pub(super) struct FinishedTxn {
     pub(super) window: ReadyWindow,
     pub(super) writes: QueueRows,
     pub(super) actions: TurnActions,
-    pub(super) signals: TurnSignals,
+    pub(super) wakes: TurnWakes,
     pub(super) tally: CommitTally,
 }
 
@@ -155,7 +155,7 @@ impl QueueTxn {
             window,
             results: UnwrittenResults::default(),
             unindexed: None,
-            signals: TurnSignals::default(),
+            wakes: TurnWakes::default(),
             writes: WrittenRows::default(),
             follow_ups: VecDeque::new(),
             actions: TurnActions::of_keeper(facts.is_wide),
@@ -173,8 +173,8 @@ impl QueueTxn {
         );
         debug_assert!(self.results.jobs.is_empty(), "a request has left results unwritten");
 
-        let Self { record, window, writes, actions, signals, tally, .. } = self;
-        FinishedTxn { record, window, writes: writes.into_rows(), actions, signals, tally }
+        let Self { record, window, writes, actions, wakes, tally, .. } = self;
+        FinishedTxn { record, window, writes: writes.into_rows(), actions, wakes, tally }
     }
 
     pub(super) fn name(&self) -> &str {

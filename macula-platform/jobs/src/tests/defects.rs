@@ -6,9 +6,10 @@ use macula_platform_entity::{EntityBehavior, EntityInstance, EntityTurn, Error, 
 
 use super::program::{Probe, wall_ms};
 use crate::QueueBehavior;
-use crate::record::QueueRecord;
+use crate::compat::CapabilityFlag;
+use crate::record::{JobClaim, QueueRecord};
 use crate::rows::{RESULT, decode, encode, job_id};
-use crate::wire::{AttemptEnd, EnqueueReply, Request};
+use crate::wire::{AttemptEnd, EnqueueReply, PullReply, Request};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QueueDefect {
@@ -36,6 +37,12 @@ pub(super) enum QueueDefect {
     MislabelsCancelled,
     /// The end of a job wakes no wait.
     HidesEnds,
+    /// A reservation wakes no parked pull.
+    LosesSignals,
+    /// A job that is not reserved wakes no parked pull.
+    LosesWakes,
+    /// The owner parks no pull, and replies like one of release 0.4.0.
+    PreviousRelease,
 }
 
 impl QueueDefect {
@@ -45,6 +52,11 @@ impl QueueDefect {
                 let snoozed =
                     pull.results.iter_mut().filter(|it| matches!(it.1, AttemptEnd::Snoozed(_)));
                 snoozed.for_each(|it| it.1 = AttemptEnd::Done(encode(&"")));
+            }
+            (Self::PreviousRelease, Request::Pull(pull)) => {
+                pull.waits_in_pulls = CapabilityFlag::absent();
+                pull.wait_ms = 0;
+                pull.replaces = None;
             }
             (_, Request::Enqueue(jobs)) => {
                 for new in jobs {
@@ -63,6 +75,19 @@ impl QueueDefect {
     fn change_outcome(self, request: &[u8], outcome: &mut TurnOutcome) {
         if self == Self::HidesEnds && *request == encode(&Request::LastEnd) {
             outcome.reply = encode(&0);
+        }
+        if self == Self::PreviousRelease
+            && matches!(decode("a request", request), Ok(Request::Pull(_)))
+        {
+            let mut reply: PullReply = decode("a reply", &outcome.reply).unwrap();
+            reply.parks_pulls = CapabilityFlag::absent();
+            reply.closed.extend(&reply.revoked);
+            outcome.reply = encode(&reply);
+        }
+        match (self, &mut outcome.actions.rows) {
+            (Self::LosesSignals, Some(rows)) => rows.wakes.signals.clear(),
+            (Self::LosesWakes, Some(rows)) => rows.wakes.wakes_one = false,
+            _ => {}
         }
         if self != Self::MislabelsCancelled {
             return;
@@ -112,11 +137,21 @@ struct WatchedOwner {
     is_new: bool,
 }
 
+impl WatchedOwner {
+    fn note_request(&self, job: &EntityTurn) {
+        self.probe.lock().questions += usize::from(job.message.body.starts_with(b"\x81\xa5ended"));
+        if job.is_call()
+            && let Some(calls) = &mut self.probe.lock().calls
+        {
+            calls.push(job.message.body.clone());
+        }
+    }
+}
+
 impl EntityInstance for WatchedOwner {
     fn handle(&mut self, mut job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
-            self.probe.lock().questions +=
-                usize::from(job.message.body.starts_with(b"\x81\xa5ended"));
+            self.note_request(&job);
             let defect = self.probe.lock().defect;
             if let Some(defect) = defect {
                 // A later attempt takes no further messages, which would miss the defect.
@@ -144,6 +179,10 @@ impl EntityInstance for WatchedOwner {
             let request = job.message.body.clone();
             let saves_space = decode::<Request>("a request", &request)
                 .is_ok_and(|mut it| it.saves_space().is_some_and(|saves| *saves));
+            let replaced = match decode("a request", &request) {
+                Ok(Request::Pull(pull)) => pull.replaces,
+                _ => None,
+            };
             let mut outcome = self.owner.handle(job).await?;
             if let Some(defect) = defect {
                 defect.change_outcome(&request, &mut outcome);
@@ -163,8 +202,13 @@ impl EntityInstance for WatchedOwner {
             if let Some(before) = before.filter(|_| after.options.rate_max.is_some()) {
                 let mut before = decode::<QueueRecord>("the record", &before)?.workers;
                 for (id, worker) in after.workers {
-                    let new = worker.claims.difference(&before.entry(id).or_default().claims);
-                    for claim in new {
+                    let earlier = &before.entry(id).or_default().claims;
+                    for claim in worker.claims.difference(earlier) {
+                        let is_inherited = replaced
+                            .is_some_and(|serial| earlier.contains(&JobClaim { serial, ..*claim }));
+                        if is_inherited {
+                            continue;
+                        }
                         // The owner reads the clock only after it has asked for the holds of silent workers.
                         let claimed_ms =
                             worker.started_ms[&claim.serial].min(wall_ms()).max(now_ms);

@@ -5,6 +5,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock, millis};
 use macula_core::network::BoxedFuture;
 use macula_platform_entity::harness::HostProgram;
@@ -92,6 +93,8 @@ pub(super) struct Observations {
     /// Highest sizes to which programs, and all producers, have filled a queue.
     pub(super) bytes: (u64, u64),
     pub(super) defect: Option<QueueDefect>,
+    /// Body of the call in each turn of a queue, if a test asks for them.
+    pub(super) calls: Option<Vec<Bytes>>,
     /// Number of the requests for awaited jobs.
     pub(super) questions: usize,
     /// True once an owner has met a full store, or has had more results than it keeps.

@@ -14,17 +14,18 @@ use macula_platform_entity::{Error, HOST_ID};
 use parking_lot::Mutex;
 use test_needs::needs;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use super::audit::Snapshot;
+use super::audit::{Snapshot, require};
 use super::cluster::{HOUR, JobCluster, MS, SECOND, queue};
 use super::defects::QueueDefect;
 use super::ends::AwaitedEnds;
 use super::history::{ATTEMPTS_MAX, History, Offer, RATE_PERIOD, TICK, WorldLimits};
 use super::program::{ORDER, Order, Probe, Step, Submission, Task, task, wall_ms};
+use super::wakes::WAKE_TIME;
 use crate::queue_kind::QUEUE_KIND;
 use crate::rows::{self, decode};
-use crate::{Cron, Job as _, JobState, Jobs, Priority, Queue, QueueRef};
+use crate::{Cron, Job as _, JobState, Jobs, JobsInternals as _, Priority, Queue, QueueRef};
 
 const SEEDS: u64 = 4;
 const FAULTS_LAST: Duration = Duration::from_secs(10);
@@ -360,6 +361,29 @@ impl JobStorm {
         }
         Err(format!("the queue has not healed: {snapshot:?}"))
     }
+
+    /// Checks that no job of the empty queue stays ready beside an idle worker, whether that rests or waits.
+    async fn check_wakes(&mut self) -> Result<(), String> {
+        for index in 0..5 {
+            let token = self.cluster.nodes.probe.event();
+            let enqueue = self.cluster.jobs.enqueue(&task(token, &[]));
+            // A job with `unique` is not reserved.
+            let enqueue = if index % 2 == 0 { enqueue } else { enqueue.unique("wake") };
+            enqueue.await.map_err(|error| error.to_string())?;
+
+            // The first job may be reserved for a worker that has crashed.
+            let time_max = if index == 0 { 2 * SECOND } else { WAKE_TIME };
+            let started = async {
+                while !self.cluster.runs(|run| run.token).contains(&token) {
+                    sleep(10 * MS).await;
+                }
+            };
+            let is_woken = timeout(time_max, started).await.is_ok();
+            require!(is_woken, "job {index} after the faults has woken no worker");
+            sleep(WAKE_TIME + millis(&mut self.rng, 300)).await;
+        }
+        Ok(())
+    }
 }
 
 /// Runs a world, and returns the number of its runs.
@@ -370,10 +394,14 @@ fn world(seed: u64, defect: Option<QueueDefect>) -> Result<usize, String> {
         let mut storm = JobStorm::start(seed, defect).await;
         storm.strike_all().await;
         let end = storm.heal().await?;
-        let seen = storm.cluster.nodes.probe.lock();
-        let history = storm.history.lock();
-        history.check(storm.limits, &seen, &end)?;
-        storm.ends.check(&history, &seen, &end.orders).map(|()| seen.runs.len())
+        let runs = {
+            let seen = storm.cluster.nodes.probe.lock();
+            let history = storm.history.lock();
+            history.check(storm.limits, &seen, &end)?;
+            storm.ends.check(&history, &seen, &end.orders)?;
+            seen.runs.len()
+        };
+        storm.check_wakes().await.map(|()| runs)
     };
     runtime.unwrap().block_on(Box::pin(run)).map_err(|why| format!("seed {seed}: {why}"))
 }
@@ -411,6 +439,19 @@ fn job_worlds_detect_wrong_and_missed_ends() {
         let mut found = (0..20).filter_map(|seed| world(seed, Some(defect)).err());
         assert!(found.any(|why| why.contains(symptom)), "{defect:?} is not found");
     }
+}
+
+#[test]
+fn job_worlds_detect_lost_wakes() {
+    for defect in [QueueDefect::LosesSignals, QueueDefect::LosesWakes] {
+        let mut found = (0..20).filter_map(|seed| world(seed, Some(defect)).err());
+        assert!(found.any(|why| why.contains("has woken no worker")), "{defect:?} is not found");
+    }
+}
+
+#[test]
+fn jobs_keep_guarantees_with_owners_that_park_no_pull() {
+    world(0, Some(QueueDefect::PreviousRelease)).unwrap();
 }
 
 #[needs(slow_tier)]

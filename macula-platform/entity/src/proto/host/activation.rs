@@ -23,6 +23,7 @@ use crate::limits::{
     WIDE_TURN_ROWS_MAX,
 };
 use crate::rows;
+use crate::rows::own::{CallParking, TurnWakes};
 use crate::rows::own::{RowWrite, RowWrites};
 use crate::rows::projection::{ChangeMark, ProjectionKeys};
 use crate::rows::record::EntityRecord;
@@ -69,10 +70,18 @@ pub(super) struct WaitingCall {
     pub(super) stored: Option<Box<EntityRecord>>,
     /// True for a retry that has waited behind a deletion.
     pub(super) is_overtaken: bool,
-    /// Signal for which the call is parked.
-    pub(super) signal: Option<u64>,
-    /// True if a wake without a signal also ends the wait.
-    pub(super) takes_wake: bool,
+    /// End of the wait of a call that has been parked.
+    pub(super) parked_until: Option<Instant>,
+}
+
+/// Call that runs again when a turn wakes it, and otherwise gets the reply of its last turn.
+#[derive(Debug)]
+pub(super) struct ParkedCall {
+    pub(super) call: WaitingCall,
+    pub(super) parking: CallParking,
+    pub(super) until: Instant,
+    pub(super) reply: Bytes,
+    pub(super) has_written: bool,
 }
 
 #[derive(Debug)]
@@ -218,7 +227,7 @@ pub(super) struct Activation {
 
     pub(super) calls: VecDeque<WaitingCall>,
     /// Calls whose turn has ended, and whose reply waits until a later turn wakes them.
-    pub(super) parked: VecDeque<WaitingCall>,
+    pub(super) parked: VecDeque<ParkedCall>,
     /// Committed replies that wait until a deletion has emptied the inbox.
     pub(super) closed_replies: Vec<HeldReply>,
     pub(super) inbox: EntityInbox,
@@ -509,12 +518,22 @@ impl Activation {
         self.uncommitted().flat_map(|changes| &changes.rows)
     }
 
-    /// Removes the first call that is parked for this signal, or for a wake without any.
-    pub(super) fn take_parked(&mut self, signal: Option<u64>) -> Option<WaitingCall> {
-        let index = self.parked.iter().position(|call| {
-            if signal.is_some() { call.signal == signal } else { call.takes_wake }
-        })?;
-        self.parked.remove(index)
+    /// Puts the calls that a turn wakes before all other calls.
+    pub(super) fn wake_parked(&mut self, wakes: &TurnWakes) {
+        let mut wakes_one = wakes.wakes_one;
+        let mut index = 0;
+        while let Some(parked) = self.parked.get(index) {
+            let is_signalled = wakes.signals.contains(&parked.parking.signal);
+            let is_chosen =
+                !is_signalled && parked.parking.takes_any && std::mem::take(&mut wakes_one);
+            if (is_signalled || is_chosen)
+                && let Some(ParkedCall { call, until, .. }) = self.parked.remove(index)
+            {
+                self.calls.push_front(WaitingCall { parked_until: Some(until), ..call });
+            } else {
+                index += 1;
+            }
+        }
     }
 
     /// Returns the call that runs, and then those that wait.

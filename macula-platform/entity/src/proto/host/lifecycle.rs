@@ -105,8 +105,7 @@ impl ShardHost {
                 deadline,
                 stored: None,
                 is_overtaken: false,
-                signal: None,
-                takes_wake: false,
+                parked_until: None,
             };
             activation.calls.insert(at, call);
         });
@@ -356,6 +355,9 @@ impl ShardHost {
             _ => retry(false),
         };
 
+        for parked in std::mem::take(&mut activation.parked) {
+            self.unpark(address, activation, parked);
+        }
         for held in std::mem::take(&mut activation.closed_replies) {
             self.respond(address, held.responder, retry(held.has_written));
         }
@@ -383,9 +385,6 @@ impl ShardHost {
             || activation.record().rows.journal == Some(JournalPhase::Valid);
         for call in std::mem::take(&mut activation.calls) {
             self.respond(address, call.responder, without_effect(is_blocked));
-        }
-        for call in activation.parked.drain(..) {
-            self.unpark(address, call);
         }
     }
 

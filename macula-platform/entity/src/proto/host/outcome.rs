@@ -5,10 +5,11 @@
 use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use macula_core::clock::deadline_after;
 
 use super::activation::{
-    Activation, ActorPhase, CurrentTurn, HandledWork, HeldReply, TurnSource, WaitingCall,
+    Activation, ActorPhase, CurrentTurn, HandledWork, HeldReply, ParkedCall, TurnSource,
+    WaitingCall,
 };
 use super::messages::{ActivationId, ActorEvent, Output};
 use super::overflow::{self, NeededSpace};
@@ -189,16 +190,24 @@ impl ShardHost {
 
         let has_succeeded = result.is_ok();
         let own = result.as_ref().ok().and_then(|changes| changes.outcome.actions.rows.as_deref());
-        let parks = own.is_some_and(|own| own.parks);
-        let wakes = own.is_some_and(|own| own.wakes);
-        let signals = own.map(|own| own.signals.clone()).unwrap_or_default();
+        let wakes = own.map(|own| own.wakes.clone()).unwrap_or_default();
+        activation.wake_parked(&wakes);
         match (source, result) {
-            (TurnSource::Call(call), Ok(changes)) if parks || signals.awaited.is_some() => {
+            (TurnSource::Call(call), Ok(changes)) if let Some(parking) = wakes.parking => {
+                debug_assert!(call.attempt.is_idempotent(), "a parked call may run again");
+                let reply = changes.outcome.reply.clone();
+                let has_written = changes.has_rows;
                 self.apply(address, activation, changes, wall_ms);
-                activation.parked.push_back(WaitingCall {
-                    signal: signals.awaited,
-                    takes_wake: parks,
-                    ..call
+
+                let wait_end =
+                    call.parked_until.unwrap_or_else(|| deadline_after(now, parking.wait));
+                let until = wait_end.min(call.deadline);
+                activation.parked.push_back(ParkedCall {
+                    call,
+                    parking,
+                    until,
+                    reply,
+                    has_written,
                 });
             }
             (TurnSource::Call(call), result) => {
@@ -218,14 +227,6 @@ impl ShardHost {
             }
         }
 
-        if wakes && let Some(call) = activation.take_parked(None) {
-            self.unpark(address, call);
-        }
-        for signal in signals.raised {
-            while let Some(call) = activation.take_parked(Some(signal)) {
-                self.unpark(address, call);
-            }
-        }
         if has_succeeded {
             self.clear_problem(address, activation);
         }
@@ -247,8 +248,19 @@ impl ShardHost {
         }
     }
 
-    pub(super) fn unpark(&mut self, address: &EntityAddress, call: WaitingCall) {
-        self.respond(address, call.responder, Response::Done(Ok(Bytes::new())));
+    /// Ends the wait of a call that no turn has woken.
+    pub(super) fn unpark(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        parked: ParkedCall,
+    ) {
+        let ParkedCall { call, reply, has_written, .. } = parked;
+        self.reply(
+            address,
+            activation,
+            HeldReply { responder: call.responder, outcome: Ok(reply), has_written },
+        );
     }
 
     /// Checks a result against the quota of its tenant. Changes that do not fit are replaced by their error.

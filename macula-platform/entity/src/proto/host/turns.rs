@@ -259,13 +259,15 @@ impl ShardHost {
             .chain(activation.paused_until)
             .chain(activation.upkeep.as_ref().and_then(|pass| pass.retry_at()))
             .chain(activation.calls.front().map(|call| call.deadline))
-            .chain(activation.parked.front().map(|call| call.deadline))
+            .chain(activation.parked.iter().map(|parked| parked.until))
     }
 
     /// Responds to the calls at the front of the queues whose time limit has passed.
     fn expire_calls(&mut self, now: Instant, address: &EntityAddress, activation: &mut Activation) {
-        while let Some(call) = activation.parked.pop_front_if(|call| call.deadline <= now) {
-            self.unpark(address, call);
+        while let Some(index) = activation.parked.iter().position(|parked| parked.until <= now)
+            && let Some(parked) = activation.parked.remove(index)
+        {
+            self.unpark(address, activation, parked);
         }
 
         while let Some(call) = activation.calls.pop_front_if(|call| call.deadline <= now) {

@@ -165,12 +165,12 @@ struct SentPull {
     wait: Duration,
     /// Number of the claims that the pull names.
     claims: usize,
-    load: WorkerLoad,
+    load: PullerLoad,
 }
 
 /// Numbers of which the owner has to learn each change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct WorkerLoad {
+struct PullerLoad {
     free_slots: usize,
     running: usize,
 }
@@ -262,8 +262,8 @@ impl JobPuller {
         if self.takes_jobs() { self.slots } else { 0 }
     }
 
-    fn load(&self) -> WorkerLoad {
-        WorkerLoad { free_slots: self.free_slots(), running: self.running.len() }
+    fn load(&self) -> PullerLoad {
+        PullerLoad { free_slots: self.free_slots(), running: self.running.len() }
     }
 
     fn has_work(&self) -> bool {

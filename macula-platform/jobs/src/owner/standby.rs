@@ -164,7 +164,8 @@ impl StandbyWorkers {
                 {
                     worker.reservation = Some(reservation);
                 }
-                PullArrival::Woken
+                // A worker also repeats a pull that a quota has refused.
+                if known.parked_until.is_some() { PullArrival::Woken } else { PullArrival::Sent }
             }
             Ordering::Greater => {
                 // The replaced pull leaves the host with its next turn.

@@ -157,6 +157,9 @@ async fn job_for_the_waiting_pull_of_a_dead_worker_returns_and_meets_no_second_o
     for serial in 1.. {
         assert!(pull(&cluster, waiting(2, serial)).await.jobs.is_empty());
         if cluster.queue.status().await.unwrap().ready == 1 {
+            // A repetition of that pull has not waited, so it gets the job.
+            assert_eq!(pull(&cluster, waiting(2, serial)).await.jobs.len(), 1);
+            pull(&cluster, JobPull { worker: 2, serial: serial + 1, ..JobPull::default() }).await;
             break;
         }
     }

@@ -18,6 +18,10 @@ pub(crate) enum EntityDefect {
     KeepsMessage,
     /// An entity that leaves memory is not woken for its reminders.
     ForgetsReminderAtEviction,
+    /// An entity that waits for the epoch of its shard is not woken by it.
+    SleepsAfterEpoch,
+    /// The timer of an entity is not set.
+    ForgetsTimer,
     /// A message whose notification was lost is never found.
     NoSweep,
     /// The followers of an entity get no notice of its change.

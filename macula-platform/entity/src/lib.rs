@@ -14,6 +14,7 @@
 //! | `placement` | the table of the owners of shards, a node's copy of it, and the capabilities of peers |
 //! | `projection`, `turn` | interfaces to the projections and the handlers of a kind |
 //! | `collection` | logs and maps in a state, whose entries are rows |
+//! | `draft` | an entity's record with its changes, and the rows that the outcome of a turn becomes |
 //! | `proto` | decisions of a host, without IO: which shards it owns, and what their entities do |
 //! | `kind` | a hosted kind, and the checks that its program can read the stored states |
 //! | `runtime` | state that the following parts share on a node |
@@ -43,6 +44,7 @@ mod client;
 mod collection;
 mod compat;
 mod config;
+mod draft;
 mod error;
 mod error_codes;
 #[cfg(feature = "test-util")]

@@ -10,6 +10,7 @@ pub(crate) mod inspect;
 pub(crate) mod projections;
 mod repair;
 pub(crate) mod stored;
+mod unhosted;
 pub(crate) mod unhosted_call;
 mod unhosted_erasure;
 pub(crate) mod unknown_kinds;

@@ -236,12 +236,35 @@ impl TurnOutcome {
     }
 }
 
+/// Change that a turn makes to the expiry of its entity.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum ExpiryChange {
+    #[default]
+    Unchanged,
+    Never,
+    /// The entity is deleted at this time, in milliseconds since the Unix epoch, once its earlier work is done.
+    At(u64),
+    /// The turn deletes the entity, which waits for no work.
+    Now,
+}
+
+impl ExpiryChange {
+    /// Returns the time in the record after the turn.
+    pub(crate) const fn time_after(self, expires_ms: Option<u64>) -> Option<u64> {
+        match self {
+            Self::Unchanged => expires_ms,
+            Self::At(at_ms) => Some(at_ms),
+            Self::Never | Self::Now => None,
+        }
+    }
+}
+
 /// Reminders, messages and expiry that a handler asks for. Times are durations since the Unix epoch.
 #[derive(Debug, Clone, Default)]
 pub struct TurnActions {
     /// Reminders to set, or to remove.
     pub(crate) reminders: Vec<(String, Option<ReminderEntry>)>,
-    pub(crate) expiry: Option<Option<u64>>,
+    pub(crate) expiry: ExpiryChange,
     /// True if the request deletes its entity finally.
     pub(crate) deletes: bool,
     pub(crate) messages: Vec<(EntityAddress, EntityMessage)>,
@@ -324,9 +347,13 @@ impl TurnActions {
         self.reminders.push((name.to_owned(), None));
     }
 
-    /// Sets or removes the time at which the entity is deleted.
+    /// Sets or removes the time at which the entity is deleted. With [`Duration::ZERO`], the commit of this turn deletes it.
     pub fn expire(&mut self, at: Option<Duration>) {
-        self.expiry = Some(at.map(millis));
+        self.expiry = match at {
+            None => ExpiryChange::Never,
+            Some(Duration::ZERO) => ExpiryChange::Now,
+            Some(at) => ExpiryChange::At(millis(at)),
+        };
     }
 
     /// Deletes the entity finally. Of the other changes of the request, only what it sends to others takes effect.

@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 
-use super::repair::{is_unhosted, too_long};
+use super::repair::too_long;
+use super::unhosted::is_unhosted;
 use crate::address::EntityAddress;
 use crate::error::{EntityStoreError, Error};
 use crate::limits::{COMMIT_ROWS_MAX, RECORD_LEN_MAX};

@@ -3,6 +3,7 @@
 //! A repair is a call with a reserved name, so it reaches the owner and is committed as any other call is. If no node can own
 //! the entity, the operator's node takes an epoch of the shard, and writes to the store itself.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -11,11 +12,15 @@ use macula_core::wire;
 use macula_platform_store::kv::command::Revision;
 
 use super::damaged_rows::delete_damaged_rows;
+use super::unhosted::{UnhostedEpoch, is_unhosted, take_epoch};
 use super::unhosted_erasure::erase_rows;
 use super::unknown_kinds::check_known;
 use crate::address::EntityAddress;
 use crate::client::{EntityClient, EntityRequest};
+use crate::draft::turn_changes::{TurnCause, TurnChanges, TurnFacts};
+use crate::draft::{EntityDraft, repair};
 use crate::error::{EntityStoreError, Error};
+use crate::label_value::StateLabels;
 use crate::limits::{RECORD_LEN_MAX, millis};
 use crate::placement::complete_labels::withdraw;
 use crate::placement::directory::TableView;
@@ -24,8 +29,9 @@ use crate::rows;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::{EntityRecord, encode};
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
-use crate::store::{EntityStore, StoreCommit};
+use crate::store::EntityStore;
 use crate::system_kind::KeeperText;
+use crate::turn::TurnOutcome;
 use crate::wire::repair::{DROPS_MAX, EntityRepair};
 use crate::wire::{EntityMessage, REPAIR_REQUEST};
 
@@ -105,12 +111,11 @@ impl EntityRuntime {
         }
 
         let store = self.0.parts.stores.open_marked(marker).await?;
-        let epoch = store.acquire(vec![rows::fence(to.shard())]).await?;
-        // A host that comes after this check takes a later epoch.
-        let later = self.read_table().await?;
-        if later.marker != table.marker || !is_unhosted(&later, to) {
+        let Some(UnhostedEpoch { epoch, table: later }) =
+            take_epoch(self, table, &*store, to).await?
+        else {
             return Ok(None);
-        }
+        };
 
         if *repair == EntityRepair::Erase {
             return erase_rows(self, &*store, epoch, to, &later).await.map(Some);
@@ -166,15 +171,6 @@ impl EntityRuntime {
     }
 }
 
-/// Returns true if no node owns an entity, or is about to.
-pub(super) fn is_unhosted(table: &PlacementTable, address: &EntityAddress) -> bool {
-    let mut hosts =
-        table.kinds.get(address.kind()).into_iter().flat_map(|kind| kind.hosts.values());
-    !table.is_copying
-        && table.assignment(address.shard()).is_none()
-        && hosts.all(|host| host.offer.is_leaving)
-}
-
 pub(super) fn too_long(len: usize) -> Error {
     Error::Full(format!(
         "the entity would have {len} bytes, and at most {RECORD_LEN_MAX} are allowed"
@@ -189,70 +185,89 @@ async fn repair_rows(
     repair: EntityRepair,
 ) -> Result<usize, Error> {
     let row = store.get(rows::state(address)).await?;
-    let mut record = match EntityRecord::decode(address, row.as_deref()) {
+    let is_stored = row.is_some();
+    let record = match EntityRecord::decode(address, row.as_deref()) {
         Err(_) if repair.overwrites_state() => EntityRecord::default(),
         decoded => decoded?,
     };
-
-    // The old rows in the index are deleted, unless the repaired record has the same ones.
-    let mut writes = record.without_due_rows(address);
-    let now_ms = millis(TokioClock.since_epoch());
-    // The next host derives the labels of a new state.
-    if repair.overwrites_state() {
-        writes.extend(record.clear_labels(address));
-    }
+    let mut draft = EntityDraft::new(is_stored.then_some(record));
+    let wall_ms = millis(TokioClock.since_epoch());
 
     let count = match repair {
-        EntityRepair::DropMessages(ids) => {
-            let before = writes.len();
-            for key in ids.iter().map(|id| rows::inbox(address) + id) {
-                record.failures.retain(|work| *work != EntityWork::Message(key.clone()));
-                if store.get(key.clone()).await?.is_some() {
-                    writes.insert(key, None);
-                }
-            }
-            writes.len() - before
+        EntityRepair::DropMessages(ids) => drop_messages(store, address, &mut draft, ids).await?,
+        EntityRepair::Retry => draft.record_mut().failures.retry_now(),
+        EntityRepair::RemoveReminder(name) => {
+            let is_found = draft.record().reminders.contains_key(&name);
+            apply(address, &mut draft, repair::remove_reminder(&name), wall_ms)?;
+            is_found.into()
         }
-        EntityRepair::Retry => record.failures.retry_now(),
-        EntityRepair::RemoveReminder(name) => record.reminders.remove(&name).is_some().into(),
-        EntityRepair::ReplaceState(_) if row.is_none() => {
+        EntityRepair::ReplaceState(_) if !is_stored => {
             let kind = address.kind();
             return Err(Error::Invalid(format!(
                 "nothing is stored for {address}, and no node hosts the kind {kind:?}"
             )));
         }
         EntityRepair::ReplaceState(state) => {
-            rows::reference::check_replacement(record.state.as_deref(), &state)?;
-            record.set_repaired_state(state);
-            record.expires_ms.take_if(|at_ms| *at_ms <= now_ms);
+            // The next host derives the labels of the new state.
+            let labels = StateLabels::default();
+            let outcome = repair::replace_state(draft.record(), state, labels, wall_ms);
+            apply(address, &mut draft, outcome, wall_ms)?;
             1
         }
         EntityRepair::Delete => {
-            record.delete();
-            row.is_some().into()
+            apply(address, &mut draft, repair::reset(), wall_ms)?;
+            is_stored.into()
         }
         EntityRepair::Erase => unreachable!("a final deletion has commits of its own"),
     };
 
-    record.prune(now_ms);
-    record.prune_failures();
-    // Only a host notes the keepers of the record for its kind.
-    if record.obsolete_ms().is_some_and(|at_ms| at_ms <= now_ms) && !record.has_keepers() {
-        record.clear_history();
-    }
-    let len = record.data_len() + record.replies_len();
-    if len > RECORD_LEN_MAX {
-        return Err(too_long(len));
-    }
-
-    record.plan_cleanup(now_ms);
-    writes.extend(record.due_rows(address));
-    writes.insert(rows::state(address), record.to_row(address));
-    let fences = vec![(rows::fence(address.shard()), epoch)];
-    let writes = Vec::from_iter(writes);
-    match store.commit(StoreCommit { fences, writes, is_deletion: false }).await {
+    shorten_record(draft.record_mut(), wall_ms)?;
+    match store.commit(draft.take_commit(address, epoch, wall_ms)).await {
         Ok(()) => Ok(count),
         Err(error @ EntityStoreError::Failed(_)) => Err(Error::Unknown(error.to_string())),
         Err(error) => Err(error.into()),
     }
+}
+
+fn apply(
+    address: &EntityAddress,
+    draft: &mut EntityDraft,
+    outcome: TurnOutcome,
+    wall_ms: u64,
+) -> Result<(), Error> {
+    let facts = TurnFacts { address, cause: TurnCause::Repair, is_volatile: false, wall_ms };
+    TurnChanges::new(draft.record(), facts, Box::new(outcome))?.apply(address, draft, wall_ms);
+    Ok(())
+}
+
+/// Deletes the stored messages that have one of these ids, and returns their number.
+async fn drop_messages(
+    store: &dyn EntityStore,
+    address: &EntityAddress,
+    draft: &mut EntityDraft,
+    ids: Vec<String>,
+) -> Result<usize, Error> {
+    let mut count = 0;
+    for id in BTreeSet::from_iter(ids) {
+        let key = rows::inbox(address) + &id;
+        let work = EntityWork::Message(key.clone());
+        draft.record_mut().failures.retain(|other| *other != work);
+        if store.get(key.clone()).await?.is_some() {
+            draft.pending_mut().add_row(key, None);
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
+/// Removes from a record what no host is there to remove. Fails if the record stays too long, because only a host moves replies.
+fn shorten_record(record: &mut EntityRecord, wall_ms: u64) -> Result<(), Error> {
+    record.prune(wall_ms);
+    // Only a host notes the keepers of the record for its kind.
+    if record.obsolete_ms().is_some_and(|at_ms| at_ms <= wall_ms) && !record.has_keepers() {
+        record.clear_history();
+    }
+
+    let len = record.data_len() + record.replies_len();
+    if len > RECORD_LEN_MAX { Err(too_long(len)) } else { Ok(()) }
 }

@@ -10,9 +10,11 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use tokio::time::timeout;
 
-use super::repair::is_unhosted;
 use super::stored::read_record;
+use super::unhosted::{is_unhosted, take_epoch};
 use crate::address::EntityAddress;
+use crate::draft::EntityDraft;
+use crate::draft::turn_changes::{TurnCause, TurnChanges, TurnFacts};
 use crate::error::{EntityStoreError, Error};
 use crate::limits::millis;
 use crate::rows;
@@ -72,12 +74,10 @@ impl UnhostedCall<'_> {
 
         let mut epoch = None;
         if !self.is_read {
-            epoch = Some(store.acquire(vec![rows::fence(self.to.shard())]).await?);
-            // A host that comes after this check takes a later epoch.
-            let later = runtime.read_table().await?;
-            if later.marker != table.marker || !is_unhosted(&later, self.to) {
+            let Some(taken) = take_epoch(runtime, &table, &*store, self.to).await? else {
                 return Ok(None);
-            }
+            };
+            epoch = Some(taken.epoch);
         }
 
         let record = read_record(&*store, self.to).await?;
@@ -89,7 +89,7 @@ impl UnhostedCall<'_> {
         let reply = outcome.reply.clone();
 
         let Some(epoch) = epoch else { return Ok(Some(reply)) };
-        match store.commit(commit_of(self.to, epoch, record, outcome)).await {
+        match store.commit(self.commit_of(epoch, record, outcome)?).await {
             Ok(()) => Ok(Some(reply)),
             // Nothing is stored, so the host that has just taken the shard can serve the call.
             Err(EntityStoreError::Fenced)
@@ -100,6 +100,25 @@ impl UnhostedCall<'_> {
             Err(error @ EntityStoreError::Failed(_)) => Err(Error::Unknown(error.to_string())),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Returns the commit that a host would make of an outcome. The hosts of the receivers find its messages by their sweeps.
+    fn commit_of(
+        &self,
+        epoch: u64,
+        record: EntityRecord,
+        outcome: TurnOutcome,
+    ) -> Result<StoreCommit, Error> {
+        let wall_ms = millis(TokioClock.since_epoch());
+        let cause =
+            TurnCause::Call { name: &self.message.name, has_key: false, is_followed: false };
+        let facts = TurnFacts { address: self.to, cause, is_volatile: false, wall_ms };
+        let changes = TurnChanges::new(&record, facts, Box::new(outcome))?;
+
+        let mut draft = EntityDraft::new(Some(record));
+        changes.apply(self.to, &mut draft, wall_ms);
+        draft.prune_replies(wall_ms);
+        Ok(draft.take_commit(self.to, epoch, wall_ms))
     }
 
     fn turn(&self, record: &EntityRecord, store: Arc<dyn EntityStore>) -> EntityTurn {
@@ -124,49 +143,4 @@ impl UnhostedCall<'_> {
             deadline: Some(TokioClock.now() + self.timeout),
         }
     }
-}
-
-fn commit_of(
-    address: &EntityAddress,
-    epoch: u64,
-    mut record: EntityRecord,
-    outcome: TurnOutcome,
-) -> StoreCommit {
-    let TurnOutcome { state, actions, .. } = outcome;
-    let now_ms = millis(TokioClock.since_epoch());
-    let mut writes = record.without_due_rows(address);
-
-    let own = actions.rows.unwrap_or_default();
-    let is_deletion = own.growth <= 0 && !own.needs_space;
-    let prefix = rows::own_rows(address);
-    writes.extend(own.writes.into_iter().map(|(key, value)| (format!("{prefix}{key}"), value)));
-
-    // The hosts of the receivers find these messages by their sweeps.
-    for (to, message) in actions.messages {
-        let (stamp, value) = record.next_message(message, now_ms);
-        writes.insert(rows::message(&to, stamp, address), Some(value));
-    }
-
-    if state.is_some() {
-        record.set_state(state);
-    }
-    for (name, reminder) in actions.reminders {
-        match reminder {
-            Some(reminder) => record.reminders.insert(name, reminder),
-            None => record.reminders.remove(&name),
-        };
-    }
-    record.expires_ms = actions.expiry.unwrap_or(record.expires_ms);
-    if record.expires_ms.is_some_and(|at_ms| at_ms <= now_ms) {
-        record.delete();
-    }
-
-    record.prune(now_ms);
-    record.prune_failures();
-    record.plan_cleanup(now_ms);
-    writes.extend(record.due_rows(address));
-    writes.insert(rows::state(address), record.to_row(address));
-
-    let fences = vec![(rows::fence(address.shard()), epoch)];
-    StoreCommit { fences, writes: Vec::from_iter(writes), is_deletion }
 }

@@ -2,14 +2,13 @@
 //!
 //! Each commit leaves a record with which an owner can go on. The receipts of keepers wait for that owner, or for [`continue_erasure`].
 
-use std::collections::BTreeMap;
-
-use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
 use super::stored::read_record;
 use crate::address::EntityAddress;
+use crate::draft::EntityDraft;
+use crate::draft::space::{EntityRemoval, RowBalance};
 use crate::error::{EntityStoreError, Error};
 use crate::limits::{MESSAGES_MAX, PAGE_ROWS, millis};
 use crate::placement::table::PlacementTable;
@@ -52,12 +51,11 @@ pub(super) async fn erase_rows(
     }
 
     let now_ms = millis(TokioClock.since_epoch());
-    let mut writes = record.without_due_rows(address);
-    writes.extend(record.clear_labels(address));
-    record.prune(now_ms);
-    record.begin_deletion(now_ms);
+    let mut draft = EntityDraft::new(Some(record));
+    draft.prune_replies(now_ms);
+    draft.begin_final_deletion(address, now_ms);
 
-    let had_messages = advance(store, epoch, address, record, writes, page).await?;
+    let had_messages = advance(store, epoch, address, draft, page).await?;
     Ok((had_content || had_messages).into())
 }
 
@@ -69,8 +67,7 @@ pub(super) async fn continue_erasure(
 ) -> Result<(), Error> {
     let record = read_record(store, address).await?;
     let page = read_inbox(store, address, rows::inbox(address)).await?;
-    let writes = record.without_due_rows(address);
-    advance(store, epoch, address, record, writes, page).await.map(drop)
+    advance(store, epoch, address, EntityDraft::new(Some(record)), page).await.map(drop)
 }
 
 /// Passes over the inbox from its first page on, asks the keepers, and removes rows. Returns true if a message was dropped.
@@ -78,8 +75,7 @@ async fn advance(
     store: &dyn EntityStore,
     epoch: u64,
     address: &EntityAddress,
-    mut record: EntityRecord,
-    mut writes: BTreeMap<String, Option<Bytes>>,
+    mut draft: EntityDraft,
     mut page: RowPage,
 ) -> Result<bool, Error> {
     let now_ms = millis(TokioClock.since_epoch());
@@ -93,44 +89,38 @@ async fn advance(
         for (key, value) in page.rows {
             let message = wire::decode::<EntityMessage>(&value).ok();
             if let Some(receipt) = message.as_ref().and_then(ErasureReceipt::in_message) {
-                record.apply_receipt(&key, receipt);
-            } else if record.is_closed() || record.is_stale_report(&key) {
+                draft.record_mut().apply_receipt(&key, receipt);
+            } else if draft.record().is_closed() || draft.record().is_stale_report(&key) {
                 has_dropped = true;
             } else {
                 continue;
             }
-            writes.insert(key, None);
+            draft.pending_mut().add_row(key, None);
         }
 
-        let requests: Vec<_> =
-            std::iter::from_fn(|| record.next_erasure(address, now_ms)).take(STEP_ROWS).collect();
-        let is_last = next.is_none() && requests.len() < STEP_ROWS;
-        writes.extend(requests.into_iter().map(|request| (request.key, Some(request.value))));
+        let asked = std::iter::from_fn(|| draft.ask_next_keeper(address, now_ms));
+        let has_asked_all = asked.take(STEP_ROWS).count() < STEP_ROWS;
+        let is_last = next.is_none() && has_asked_all;
         if is_last {
+            let record = draft.record_mut();
             record.reopen();
             if record.deletion_due_ms().is_some_and(|due_ms| due_ms <= now_ms) {
                 record.abandon_receipts();
             }
         }
 
-        record.plan_cleanup(now_ms);
-        writes.extend(record.due_rows(address));
-        writes.insert(rows::state(address), record.to_row(address));
-        store
-            .commit(commit_of(epoch, address, Vec::from_iter(writes)))
-            .await
-            .map_err(unfinished)?;
+        draft.pending_mut().note_removal(EntityRemoval::Final);
+        store.commit(draft.take_commit(address, epoch, now_ms)).await.map_err(unfinished)?;
         if is_last {
-            Box::pin(run_upkeep(store, epoch, address, record)).await.map_err(unfinished)?;
+            Box::pin(run_upkeep(store, epoch, address, draft)).await.map_err(unfinished)?;
             return Ok(has_dropped);
         }
 
         // A closed entity has dropped all that it has read, and must also drop what has arrived before those keys since.
         let from = match next {
-            Some(next) if !record.is_closed() => next,
+            Some(next) if !draft.record().is_closed() => next,
             _ => rows::inbox(address),
         };
-        writes = record.without_due_rows(address);
         page = read_inbox(store, address, from).await.map_err(unfinished)?;
     }
 }
@@ -148,18 +138,15 @@ async fn run_upkeep(
     store: &dyn EntityStore,
     epoch: u64,
     address: &EntityAddress,
-    mut record: EntityRecord,
+    mut draft: EntityDraft,
 ) -> Result<(), EntityStoreError> {
     let now_ms = millis(TokioClock.since_epoch());
-    while let Some(task) = UpkeepTask::next(&record, None, now_ms) {
+    while let Some(task) = UpkeepTask::next(draft.record(), None, now_ms) {
         run_pass(store, epoch, address, task).await?;
 
-        let mut writes = record.without_due_rows(address);
-        task.finish(&mut record, now_ms);
-        record.plan_cleanup(now_ms);
-        writes.extend(record.due_rows(address));
-        writes.insert(rows::state(address), record.to_row(address));
-        store.commit(commit_of(epoch, address, Vec::from_iter(writes))).await?;
+        task.finish(draft.record_mut(), now_ms);
+        draft.pending_mut().note_balance(RowBalance::Frees);
+        store.commit(draft.take_commit(address, epoch, now_ms)).await?;
     }
     Ok(())
 }
@@ -192,6 +179,6 @@ async fn run_pass(
     Ok(())
 }
 
-pub(super) fn commit_of(epoch: u64, address: &EntityAddress, writes: Vec<RowWrite>) -> StoreCommit {
+fn commit_of(epoch: u64, address: &EntityAddress, writes: Vec<RowWrite>) -> StoreCommit {
     StoreCommit { fences: vec![(rows::fence(address.shard()), epoch)], writes, is_deletion: true }
 }

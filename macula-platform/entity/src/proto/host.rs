@@ -1,8 +1,11 @@
 //! Entities of the shards that a node owns: their life cycle, their requests and their commits.
 //!
-//! An entity in memory is an *activation*, and one run of its handler is a *turn*. A turn changes the record in memory at
-//! once, and adds to the entity's *pending* changes. The host *seals* those into a commit, which other entities share. The
-//! next call can run while that commit is in flight, but its reply waits.
+//! An entity in memory is an *activation*, and one run of its handler is a *turn*. A turn changes the entity's
+//! [draft](crate::draft) at once, and adds to its *pending* changes. The host *seals* those into a commit, which other entities
+//! share. The next call can run while that commit is in flight, but its reply waits.
+//!
+//! After each event that concerns an entity, the entity takes a *step*: it does all that it can, and names the event for which
+//! it then waits.
 //!
 //! # Invariants
 //!
@@ -17,31 +20,47 @@
 //! 5. **No early effect.** A reply, a publication or the notification of a receiver waits with the newest changes that its
 //!    turn has seen, and leaves when those are committed. Nothing waits with empty changes, which are never committed.
 //!    Only the notice to a follower leaves earlier, because it shows no state.
-//! 6. **Single response.** Each admitted call holds one unit of `calls` until its response. Meanwhile the call is in one place
+//! 6. **Single response.** Each admitted call has one unit of `calls` until its response. Meanwhile the call is in one place
 //!    of its entity: queued, running, parked, or waiting for a commit or for the end of a deletion.
 //! 7. **Bounded memory.** At most `entities_max` entities are in memory. Only an idle one is evicted for another, and in an
 //!    open shard an idle entity has no queued call, no turn and no uncommitted change.
 //! 8. **Rows match the record.** No handler starts while the record has a journal. So a handler finds each entry to which its
 //!    state refers in the store, or among the uncommitted writes.
+//! 9. **Liveness.** The event for which an entity waits is going to come: its read or commit is queued or in flight, or its timer
+//!    is set. The same holds for changes, replies and the upkeep. An entity that waits for new work has none.
 //!
-//! In tests and simulated clusters, `invariants` checks the state of the host against these rules after each step.
+//! In tests and simulated clusters, `invariants` and `liveness` check the host against these rules after each step.
 //! Only the tests of this crate compare a record with its sealed form, because that needs a copy of each record.
 //!
 //! # Files
 //!
-//! The steps are methods of [`ShardHost`]. A call passes them in this order: `lifecycle` admits it, `turns` reads its entity
-//! and starts its handler, and `outcome` commits the result and replies. `lifecycle` also finds the work that has no caller,
-//! and `attempts` counts the attempts that fail.
+//! These files have the methods of [`ShardHost`], in the order in which a call passes them:
 //!
-//! Each other file has the state or the rules of one feature, and does not know the host.
+//! | file | subject |
+//! |---|---|
+//! | `admission` | limits of calls |
+//! | `scans` | work that has no caller |
+//! | `lifecycle` | beginning and end of an activation |
+//! | `step` | order of the things that an entity does, its reads, and its timer |
+//! | `turns`, `repairs` | choice and start of a turn |
+//! | `outcome`, `attempts` | end of a turn, and the count of those that fail |
+//! | `store_results` | results of reads and commits |
+//!
+//! `activation` lists the parts of an entity in memory. Each other file has such a part, or a table that all entities share,
+//! and does not know the host.
 
 mod activation;
 mod activations;
+mod admission;
 mod attempts;
+mod awaited;
 mod backlog;
+mod calls;
 pub(super) mod clock;
 pub(super) mod commit_queue;
 mod deletion;
+mod entity_commits;
+mod entity_upkeep;
 mod followers;
 mod inbox;
 #[cfg(any(test, feature = "harness"))]
@@ -49,8 +68,9 @@ pub(crate) mod invariants;
 mod keeper_notes;
 mod kinds;
 mod large_states;
-pub(super) mod lifecycle;
-mod marks;
+mod lifecycle;
+#[cfg(any(test, feature = "harness"))]
+mod liveness;
 mod messages;
 mod occupancy;
 mod outcome;
@@ -58,10 +78,16 @@ mod overflow;
 pub(super) mod problems;
 mod processes;
 mod quota;
+mod repairs;
 mod reply_quota;
+mod reply_rows;
+mod residence;
+mod runner;
+pub(super) mod scans;
 mod shards;
+mod step;
+mod store_results;
 mod suspects;
-mod turn_changes;
 mod turns;
 mod wake_queue;
 
@@ -241,7 +267,7 @@ impl ShardHost {
 
         for address in self.clock.take_waiting() {
             self.change(now, &address, |host, activation| {
-                activation.change_reminders(|record| host.clock.correct(now, record));
+                activation.draft.change_reminders(|record| host.clock.correct(now, record));
             });
         }
     }
@@ -269,10 +295,11 @@ impl ShardHost {
         match order {
             ShardOrder::Open(shard) => self.shards.open(shard, self.wall_ms(now)),
             ShardOrder::Close(shard) => {
-                if !self.shards.begin_closing(&shard) {
+                if !self.shards.contains(&shard) {
                     // The placement waits for a confirmation, also of a shard that the host does not have.
                     return self.shards.finish_closing(&shard);
                 }
+                self.shards.begin_closing(&shard);
                 self.timers.set(Timer::Close(shard.clone()), now + CLOSE_TIMEOUT);
                 // In a shard that closes, an entity leaves memory once its turn and its commits have ended. If one remains
                 // here, `end_activation` finishes the closing later.
@@ -284,7 +311,8 @@ impl ShardHost {
     }
 
     fn abort(&mut self, now: Instant, shard: &ShardId, reason: &str) {
-        if self.shards.begin_closing(shard) {
+        if self.shards.contains(shard) {
+            self.shards.begin_closing(shard);
             self.end_entities(now, shard, reason);
             self.finish_closing(shard);
         }
@@ -310,7 +338,9 @@ impl ShardHost {
 
         // Without an epoch, the entities of a shard were not read, and its scans and wakes were dropped.
         for shard in self.shards.finish_request(*epoch) {
-            self.advance_shard(now, &shard);
+            if !planted!(self.bug, crate::bug::EntityDefect::SleepsAfterEpoch) {
+                self.advance_shard(now, &shard);
+            }
             self.set_timer_by(Timer::Sweep(Arc::clone(&shard.kind)), now);
             self.set_timer_by(Timer::Scan(shard), now);
         }
@@ -336,6 +366,17 @@ impl ShardHost {
         }
     }
 
+    fn send_commits(&mut self) {
+        #[cfg(any(test, feature = "harness"))]
+        let _watch = self.watch_panics();
+
+        while let Some((number, commit)) =
+            self.commits.poll_commit(&mut self.activations, &self.shards, &mut self.numbers)
+        {
+            self.outputs.push_back(Output::Commit(number, commit));
+        }
+    }
+
     /// Responds to a call that was admitted.
     fn respond(&mut self, address: &EntityAddress, responder: CallResponder, response: Response) {
         self.calls.release(address.tenant_key(), 1);
@@ -348,6 +389,9 @@ impl Machine for ShardHost {
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
+        #[cfg(any(test, feature = "harness"))]
+        let _watch = self.watch_panics();
+
         if input.shows_outage() {
             self.last_disturbance = Some(HostDisturbance { seen_at: now, cause: STORE_AWAY });
         }
@@ -366,7 +410,7 @@ impl Machine for ShardHost {
             }
             Input::Shard(order) => self.order(now, order),
             Input::Call(call, responder) => self.admit(now, call, responder),
-            Input::Withdraw { to, id, cycle } => self.withdraw(&to, id, cycle),
+            Input::Withdraw { to, id, cycle } => self.withdraw(now, &to, id, cycle),
             Input::Waiters(entity, responder) => self.report_waiters(now, &entity, responder),
             Input::Volatile(query, responder) => {
                 let response = self.activations.list_volatile(&query);
@@ -383,20 +427,23 @@ impl Machine for ShardHost {
             Input::Acquired(result) => self.on_acquired(now, &result),
             Input::Loaded(id, result) => {
                 self.backlog.finish_load();
-                self.load(now, &id, result);
+                self.on_loaded(now, &id, result);
             }
             Input::Range(purpose, result) => self.on_range(now, purpose, result),
             Input::Actor(id, event) => self.on_actor_event(now, &id, event),
-            Input::Committed(number, result) => self.finish_commit(now, number, result),
+            Input::Committed(number, result) => self.on_committed(now, number, result),
             Input::Measured(tenant, result) => self.on_measured(now, &tenant, result),
         }
         self.start_wakes(now);
 
         #[cfg(any(test, feature = "harness"))]
-        self.check_totals();
+        self.check_host();
     }
 
     fn handle_timeout(&mut self, now: Instant) {
+        #[cfg(any(test, feature = "harness"))]
+        let _watch = self.watch_panics();
+
         while let Some(timer) = self.timers.due(now) {
             match timer {
                 Timer::Acquire => self.shards.allow_request(),
@@ -411,7 +458,7 @@ impl Machine for ShardHost {
         self.start_wakes(now);
 
         #[cfg(any(test, feature = "harness"))]
-        self.check_totals();
+        self.check_host();
     }
 
     fn poll_output(&mut self) -> Option<Output> {

@@ -172,14 +172,6 @@ impl EntityRecord {
         times.map(|at_ms| (rows::due(address, at_ms), Some(value.clone()))).collect()
     }
 
-    /// Returns the writes that remove those rows.
-    pub(crate) fn without_due_rows(
-        &self,
-        address: &EntityAddress,
-    ) -> BTreeMap<String, Option<Bytes>> {
-        self.due_rows(address).into_iter().map(|(key, _)| (key, None)).collect()
-    }
-
     /// Makes sure that the entity is woken when it has space to free. Call this before the record is written.
     ///
     /// A time that is set is never postponed, so that a busy entity does not rewrite the index.
@@ -268,19 +260,24 @@ impl EntityRecord {
 
     /// Returns the times at which the entity has to be in memory.
     pub(crate) fn due_times_ms(&self) -> impl Iterator<Item = u64> {
-        let collection = self.overflow.map(|overflow| overflow.collect_ms);
-        self.deadlines_ms().chain(self.obsolete_ms()).chain(collection).chain(self.cleanup_ms)
+        let upkeep_ms = self.overflow.map(|overflow| overflow.collect_ms);
+        self.deadlines_ms().chain(self.obsolete_ms()).chain(upkeep_ms).chain(self.cleanup_ms)
     }
 
     /// Returns the time in the index. A host of release 0.2.0 deletes a row with a time that it does not expect.
     pub(crate) fn due_ms(&self) -> Option<u64> {
-        let collection = self.overflow.map(|overflow| overflow.collect_ms);
-        self.deadlines_ms().chain(self.obsolete_ms()).min().or(collection)
+        let upkeep_ms = self.overflow.map(|overflow| overflow.collect_ms);
+        self.deadlines_ms().chain(self.obsolete_ms()).min().or(upkeep_ms)
     }
 
     /// Returns the latest time at which the delay of a reminder began.
     pub(crate) fn last_set_ms(&self) -> Option<u64> {
         self.reminders.values().filter_map(ReminderEntry::began_ms).max()
+    }
+
+    /// Returns true if the record has a state, reminders or labels.
+    pub(crate) fn has_data(&self) -> bool {
+        self.state.is_some() || !self.reminders.is_empty() || !self.labels.is_empty()
     }
 
     /// Returns an upper bound of the length of the state, the reminders and the labels.

@@ -425,6 +425,21 @@ fn entity_worlds_detect_reminder_lost_at_eviction() {
 
 #[needs(slow_tier)]
 #[test]
+fn entity_worlds_detect_lost_wake_up() {
+    for (bug, expected) in [
+        (EntityDefect::SleepsAfterEpoch, "waits for Epoch, which is not going to come"),
+        (EntityDefect::ForgetsTimer, "has no timer"),
+    ] {
+        let run_world =
+            |seed| std::panic::catch_unwind(|| world(seed, StormFaults::Random, Some(bug)));
+        let panic = (0..60).find_map(|seed| run_world(seed).err()).expect("the bug is not found");
+        let violation = panic.downcast_ref::<String>().unwrap();
+        assert!(violation.contains(expected), "{bug:?}: {violation}");
+    }
+}
+
+#[needs(slow_tier)]
+#[test]
 fn entity_worlds_detect_message_that_is_never_found() {
     finds(EntityDefect::NoSweep);
 }

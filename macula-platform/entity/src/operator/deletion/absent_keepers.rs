@@ -14,11 +14,12 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::address::{EntityAddress, SYSTEM_KIND};
+use crate::draft::EntityDraft;
 use crate::error::{EntityStoreError, Error};
 use crate::limits::millis;
-use crate::operator::repair::is_unhosted;
 use crate::operator::stored::read_record;
-use crate::operator::unhosted_erasure::{STEP_ROWS, commit_of};
+use crate::operator::unhosted::{is_unhosted, take_epoch};
+use crate::operator::unhosted_erasure::STEP_ROWS;
 use crate::placement::table::PlacementTable;
 use crate::rows;
 use crate::rows::record::{EntityRecord, encode};
@@ -161,34 +162,25 @@ async fn send_receipts(
         return Ok(());
     }
     let _lock = runtime.0.unhosted_changes.lock().await;
-    let epoch = store.acquire(vec![rows::fence(keeper.shard())]).await?;
-    // A host that comes after this check takes a later epoch.
-    let later = runtime.read_table().await?;
-    if later.marker != table.marker || !is_unhosted(&later, keeper) {
-        return Ok(());
-    }
-    let Some((mut record, requests)) = read_requests(runtime, store, keeper).await? else {
+    let Some(taken) = take_epoch(runtime, table, store, keeper).await? else { return Ok(()) };
+    let Some((record, requests)) = read_requests(runtime, store, keeper).await? else {
         return Ok(());
     };
 
     let now_ms = millis(TokioClock.since_epoch());
-    let mut writes = record.without_due_rows(keeper);
+    let mut draft = EntityDraft::new(Some(record));
     for key in requests {
         let Some((sender, stamp)) = rows::parse_sender(&key).zip(rows::parse_stamp(&key)) else {
             continue;
         };
         let body = encode(&ErasureReceipt { stamp, is_complete: true });
         let receipt = EntityMessage { name: ERASURE_RECEIPT.to_owned(), body };
-        let (own_stamp, row) = record.next_message(receipt, now_ms);
-        writes.insert(rows::message(&sender, own_stamp, keeper), Some(row));
-        writes.insert(key, None);
+        draft.send(keeper, sender, receipt, now_ms);
+        draft.pending_mut().add_row(key, None);
     }
 
     // The record keeps its stamp, so that later reports of a keeper with that name are behind these receipts.
-    record.plan_cleanup(now_ms);
-    writes.extend(record.due_rows(keeper));
-    writes.insert(rows::state(keeper), record.to_row(keeper));
-    match store.commit(commit_of(epoch, keeper, Vec::from_iter(writes))).await {
+    match store.commit(draft.take_commit(keeper, taken.epoch, now_ms)).await {
         // A host or another deletion has come, and answers.
         Ok(()) | Err(EntityStoreError::Fenced) => Ok(()),
         Err(error) => Err(error.into()),

@@ -5,8 +5,8 @@ use macula_core::clock::{Clock as _, TokioClock};
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::limits::millis;
-use crate::operator::repair::is_unhosted;
 use crate::operator::stored::read_record;
+use crate::operator::unhosted::{is_unhosted, take_epoch};
 use crate::operator::unhosted_erasure::continue_erasure;
 use crate::rows;
 use crate::runtime::EntityRuntime;
@@ -35,11 +35,6 @@ pub(super) async fn complete(
         return Ok(());
     }
 
-    let epoch = store.acquire(vec![rows::fence(address.shard())]).await?;
-    // A host that comes after this check takes a later epoch.
-    let later = runtime.read_table().await?;
-    if later.marker != table.marker || !is_unhosted(&later, address) {
-        return Ok(());
-    }
-    Box::pin(continue_erasure(&*store, epoch, address)).await
+    let Some(taken) = take_epoch(runtime, &table, &*store, address).await? else { return Ok(()) };
+    Box::pin(continue_erasure(&*store, taken.epoch, address)).await
 }

@@ -41,9 +41,14 @@ impl ActivationTable {
         self.slots.iter().filter_map(Option::as_deref)
     }
 
+    #[cfg(any(test, feature = "harness"))]
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&EntityAddress, &Activation)> {
+        self.ordered.iter().filter_map(|address| Some((address, self.get(address)?)))
+    }
+
     /// Returns an activation, unless it has ended.
     pub(super) fn current(&mut self, id: &ActivationId) -> Option<&mut Activation> {
-        self.get_mut(&id.address).filter(|activation| activation.number == id.number)
+        self.get_mut(&id.address).filter(|activation| activation.number() == id.number)
     }
 
     pub(super) fn values_mut(&mut self) -> impl Iterator<Item = &mut Activation> {
@@ -67,7 +72,7 @@ impl ActivationTable {
         };
         let volatile = rest.filter(|address| {
             query.matches(address)
-                && self.get(address).is_some_and(|found| found.volatile_state.is_some())
+                && self.get(address).is_some_and(|found| found.draft.volatile_state().is_some())
         });
         Response::Done(Ok(encode(&volatile.take(PAGE_ROWS).collect::<Vec<_>>())))
     }
@@ -81,23 +86,22 @@ impl ActivationTable {
     }
 
     pub(super) fn remove(&mut self, address: &EntityAddress) -> Option<Box<Activation>> {
-        let (index, activation) = self.lend(address, None)?;
-        self.indices.remove(address);
+        let index = self.indices.remove(address)?;
         self.ordered.remove(address);
         self.free.push(index);
-        Some(activation)
+
+        let activation = self.slots.get_mut(index)?.take();
+        debug_assert!(activation.is_some(), "{address} leaves memory during its step");
+        activation
     }
 
-    /// Takes an entity out of its slot, unless it has another number than the given one.
-    pub(super) fn lend(
-        &mut self,
-        address: &EntityAddress,
-        number: Option<u64>,
-    ) -> Option<(usize, Box<Activation>)> {
-        let index = *self.indices.get(address)?;
+    /// Takes an activation out of its slot, unless it has ended.
+    pub(super) fn lend(&mut self, id: &ActivationId) -> Option<(usize, Box<Activation>)> {
+        let index = *self.indices.get(&id.address)?;
         let slot = self.slots.get_mut(index)?;
-        let activation =
-            slot.take_if(|found| number.is_none_or(|number| found.number == number))?;
+        debug_assert!(slot.is_some(), "the step of {} runs within itself", id.address);
+
+        let activation = slot.take_if(|found| found.number() == id.number)?;
         Some((index, activation))
     }
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::ShardHost;
-use super::activation::{Activation, HandledWork};
+use super::activation::Activation;
+use super::entity_commits::HandledWork;
 use super::messages::{ActivationId, KindReport, Output};
 use super::processes::KindProcesses;
 use crate::address::EntityAddress;
@@ -36,7 +37,7 @@ impl ShardHost {
         let failure = self.failure(now, address, number, error);
         self.set_problem(now, address, failure.describe(&work));
 
-        let record = activation.record_mut();
+        let record = activation.draft.record_mut();
         record.failures.insert(work, failure);
         record.prune_failures();
     }
@@ -50,16 +51,14 @@ impl ShardHost {
         began: Instant,
     ) {
         let excused = activation.record().failures.get(&work).map_or(0, |last| last.excused);
-        let disturbance = self.last_disturbance.filter(|last| last.seen_at > began);
-        let Some(disturbance) = disturbance.filter(|_| excused < EXCUSES_MAX) else {
+        let cause = match self.last_disturbance {
+            Some(last) if last.seen_at > began && excused < EXCUSES_MAX => last.cause,
             // The commit of the failure may still show an outage.
-            activation.pending.failed = Some(Box::new(work));
-            return;
+            _ => return activation.commits.note_failed(work),
         };
 
-        activation.record_mut().failures.excuse(&work);
+        activation.draft.record_mut().failures.excuse(&work);
         let attempt = activation.record().failures.next_attempt(&work);
-        let cause = disturbance.cause;
         let note =
             format!("attempt {attempt} of {work} has failed while {cause}, and does not count");
         self.outputs.push_back(Output::Interrupted(address.clone(), note));
@@ -72,26 +71,27 @@ impl ShardHost {
         id: &ActivationId,
         error: &EntityStoreError,
     ) {
+        // The activation may have ended during its commit.
         let Some(activation) = self.activations.current(id) else { return };
+        let Some(commit) = activation.commits.sealed() else {
+            debug_assert!(false, "a commit of {} has failed, and was not sealed", id.address);
+            return;
+        };
         let mut failures = activation.record().failures.clone();
 
         // Only a full store refuses a commit for its content. All other errors use no attempt.
         let is_full = matches!(error, EntityStoreError::Full(_));
         if !is_full {
-            for work in activation.uncommitted().filter_map(|changes| changes.failed.as_deref()) {
+            for work in activation.commits.uncommitted_failures() {
                 failures.excuse(work);
             }
         }
 
-        let has_upkeep =
-            activation.committing.as_ref().is_some_and(|changes| changes.upkeep_rows > 0);
-        if has_upkeep && is_full {
+        if is_full && commit.sealed.changes.upkeep_rows() > 0 {
             self.problems.note_refused_upkeep(now, &id.address);
         }
 
-        let first =
-            activation.committing.as_ref().and_then(|changes| changes.background.first().cloned());
-        if let Some(HandledWork { work, number }) = first {
+        if let Some(HandledWork { work, number }) = commit.handled().first().cloned() {
             let reason = format!("its commit has failed: {error}");
             let failure = self.failure(now, &id.address, number, reason);
             // A single commit with an unknown outcome is part of each failover.
@@ -118,7 +118,7 @@ impl ShardHost {
         let unstored = self.problems.take_unstored(address);
         let has_stored_failure = activation.record().failures.has_failed();
         let failures = unstored.unwrap_or_else(|| activation.record().failures.clone());
-        activation.restore_failures(failures);
+        activation.draft.restore_failures(failures);
 
         self.review_crashes(now, address, activation);
         if has_stored_failure && let Some(reason) = activation.record().failures.describe_worst() {
@@ -177,7 +177,7 @@ impl ShardHost {
             self.awaiting_hosts.insert(address.clone());
         }
         if review.has_changed {
-            activation.record_mut().failures = failures;
+            activation.draft.record_mut().failures = failures;
         }
         if review.notes.is_empty() {
             return;
@@ -215,7 +215,7 @@ impl ShardHost {
         address: &EntityAddress,
         activation: &mut Activation,
     ) {
-        activation.change_record(|record| record.failures.cancel_starts(|_| false));
+        activation.draft.change_record(|record| record.failures.cancel_starts(|_| false));
         self.suspects.release(address);
     }
 
@@ -234,7 +234,7 @@ impl ShardHost {
 
     /// Stops naming an entity, unless work of it still fails or waits for its commit.
     pub(super) fn clear_problem(&mut self, address: &EntityAddress, activation: &Activation) {
-        let mut uncommitted = activation.uncommitted().flat_map(|changes| &changes.background);
+        let mut uncommitted = activation.commits.uncommitted_successes();
         let has_uncommitted_retry = uncommitted.any(|handled| handled.number.run != 1);
         if !activation.record().failures.has_failed() && !has_uncommitted_retry {
             self.problems.remove(address);

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use super::activation::Activation;
 use super::activations::ActivationTable;
 use super::messages::ActivationId;
 use super::occupancy::NumberSequence;
 use super::shards::OwnedShards;
-use crate::address::{EntityAddress, ShardId};
+use crate::address::ShardId;
+use crate::draft::SealedChanges;
+use crate::draft::space::StoreSpace;
 use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
 use crate::rows;
 use crate::rows::projection::ChangeMark;
@@ -64,12 +65,15 @@ impl CommitQueue {
         self.is_partitioned = is_partitioned;
     }
 
-    pub(super) fn enqueue(&mut self, address: &EntityAddress, activation: &mut Activation) {
-        if !activation.is_queued_for_commit {
-            activation.is_queued_for_commit = true;
-            self.ready
-                .push_back(ActivationId { address: address.clone(), number: activation.number });
-        }
+    pub(super) fn enqueue(&mut self, id: ActivationId) {
+        self.ready.push_back(id);
+    }
+
+    /// Returns true if an activation waits for its commit, or for the result of one.
+    #[cfg(any(test, feature = "harness"))]
+    pub(super) fn contains(&self, number: u64) -> bool {
+        let sent = self.in_flight.values().flat_map(|group| &group.entities);
+        self.ready.iter().chain(&self.alone).chain(sent).any(|id| id.number == number)
     }
 
     /// Queues entities again, each for a commit of its own.
@@ -188,21 +192,26 @@ fn take_group(
         // An activation that ends stays in the queue.
         let Some(activation) = activations.current(&id) else { continue };
         let shard = id.address.shard();
-        let Some(epoch) = shards.epoch(shard) else { continue };
+        let Some(epoch) = shards.epoch(shard) else {
+            debug_assert!(false, "{} has changes, and its shard has no epoch", id.address);
+            continue;
+        };
 
         // The length is known only after the seal. An entity that does not fit stays sealed, and begins the next group.
-        let changes = activation.seal(&id.address, || ChangeMark { epoch, number: numbers.next() });
+        let new_mark = || ChangeMark { epoch, number: numbers.next() };
+        let SealedChanges { changes, space } =
+            activation.commits.seal(&id.address, &mut activation.draft, new_mark);
         len += changes.rows_len();
         let is_over =
-            len > COMMIT_LEN_MAX || commit.writes.len() + changes.rows.len() > COMMIT_ROWS_MAX;
+            len > COMMIT_LEN_MAX || commit.writes.len() + changes.rows().len() > COMMIT_ROWS_MAX;
         if is_over && !group.entities.is_empty() {
             queue.push_front(id);
             break;
         }
 
-        commit.writes.extend(changes.rows.iter().cloned());
-        // A full store should take a deletion, so a group counts as one only if all its changes do.
-        commit.is_deletion &= changes.is_deletion;
+        commit.writes.extend(changes.rows().iter().cloned());
+        // A group may use the reserve of a full store only if all its changes may.
+        commit.is_deletion &= *space == StoreSpace::Reserve;
         group.epochs.insert(shard.clone(), epoch);
         group.entities.push(id);
     }

@@ -2,27 +2,26 @@
 //!
 //! No reply leaves a closed entity. So a message that is sent after the reply to a deletion is never dropped.
 
-use std::time::Duration;
-
-use super::activation::{Activation, HeldReply, WaitingCall};
+use super::activation::Activation;
+use super::awaited::Awaited;
+use super::calls::{EntityCalls, WaitingCall};
+use super::entity_commits::WaitingReply;
 use super::keeper_notes::HostKeeperNotes;
 use crate::address::EntityAddress;
+use crate::draft::space::EntityRemoval;
 use crate::error::Error;
-use crate::turn::{TurnActions, TurnOutcome};
 use crate::wire::erasure::ErasureReceipt;
 use crate::wire::{CallAttempt, RELABEL_REQUEST, STATE_REQUEST};
 
-/// Reduces the outcome of a deleting turn to its reply, and to what it sends to others.
-pub(super) fn prepare(address: &EntityAddress, outcome: &mut TurnOutcome) {
-    let TurnActions { mut messages, publications, error, .. } =
-        std::mem::take(&mut outcome.actions);
-    messages.retain(|(to, _)| to != address);
-
-    outcome.state = None;
-    outcome.actions =
-        TurnActions { messages, publications, error, deletes: true, ..TurnActions::default() };
-    // For limits and quotas, the turn counts as an expiry at once.
-    outcome.actions.expire(Some(Duration::ZERO));
+/// Result of [`step`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DeletionStep {
+    /// The step has written at most one row beside the record, and another one may follow.
+    Done,
+    /// The deletion waits, and no turn may run.
+    Closed(Awaited),
+    /// No deletion has anything to do now, and turns may run.
+    Open,
 }
 
 /// Deletes the data of an entity, and closes it.
@@ -34,12 +33,9 @@ pub(super) fn begin(
 ) {
     // An earlier record of the entity may have named these keepers.
     for keeper in notes.of_entity(address) {
-        activation.record_mut().note_keeper(keeper.id());
+        activation.draft.record_mut().note_keeper(keeper.id());
     }
-
-    activation.delete(address);
-    activation.record_mut().begin_deletion(wall_ms);
-    activation.pending.is_erasure = true;
+    activation.draft.begin_final_deletion(address, wall_ms);
 
     // Only a read that begins from now on shows all messages from before the deletion.
     activation.inbox.reset_times();
@@ -50,36 +46,28 @@ pub(super) fn begin(
 ///
 /// Retries are only marked, because their refusal has to be stored.
 pub(super) fn take_overtaken_calls(
-    activation: &mut Activation,
+    calls: &mut EntityCalls,
     deleting: Option<&WaitingCall>,
 ) -> Vec<WaitingCall> {
-    let mut overtaken = Vec::new();
-    for call in std::mem::take(&mut activation.calls) {
-        let CallAttempt { id, once, .. } = &*call.attempt;
+    calls.extract(|call| {
+        let CallAttempt { id, once, is_retry, .. } = &*call.attempt;
         let is_repetition = deleting.is_some_and(|first| {
             first.attempt.id == *id || (once.is_some() && first.attempt.once == *once)
         });
         if is_repetition || !may_store(&call.attempt) {
-            activation.calls.push_back(call);
-        } else if call.attempt.is_retry {
-            activation.calls.push_back(WaitingCall { is_overtaken: true, ..call });
-        } else {
-            overtaken.push(call);
+            return false;
         }
-    }
-    overtaken
+        call.is_overtaken = true;
+        !is_retry
+    })
 }
 
 /// Returns true for a retry that may have begun before a deletion, and could store the entity again.
-pub(super) fn is_overtaken_retry(
-    activation: &Activation,
-    call: &CallAttempt,
-    wall_ms: u64,
-) -> bool {
-    call.is_retry
+pub(super) fn has_overtaken(activation: &Activation, call: &WaitingCall, wall_ms: u64) -> bool {
+    let follows_deletion = call.attempt.is_retry
         && activation.record().was_just_deleted(wall_ms)
-        && activation.volatile_state.is_none()
-        && may_store(call)
+        && activation.draft.volatile_state().is_none();
+    call.is_overtaken || (follows_deletion && may_store(&call.attempt))
 }
 
 fn may_store(call: &CallAttempt) -> bool {
@@ -95,65 +83,64 @@ pub(super) fn refusal(address: &EntityAddress) -> Error {
     ))
 }
 
-/// Does one step of a deletion, which writes at most one row beside the record. Returns false if there is none to do now.
-pub(super) fn step(address: &EntityAddress, activation: &mut Activation, wall_ms: u64) -> bool {
-    let has_progressed = ask_keeper(address, activation, wall_ms)
-        || drop_message(activation)
-        || end_phase(address, activation, wall_ms);
-    activation.pending.is_erasure |= has_progressed;
-    has_progressed
-}
-
-fn ask_keeper(address: &EntityAddress, activation: &mut Activation, wall_ms: u64) -> bool {
-    let mut next = None;
-    activation.change_record(|record| {
-        next = record.next_erasure(address, wall_ms);
-        next.is_some()
-    });
-    let Some(row) = next else { return false };
-
-    activation.pending.rows.push((row.key, Some(row.value)));
-    activation.pending.receivers.push(row.keeper);
-    true
-}
-
-/// Removes the first message if no handler may get it.
-fn drop_message(activation: &mut Activation) -> bool {
-    let Some(first) = activation.inbox.first() else { return false };
-    let receipt = first.message.as_ref().ok().and_then(ErasureReceipt::in_message);
-    let record = activation.record();
-    if receipt.is_none() && !record.is_closed() && !record.is_stale_report(&first.key) {
-        return false;
+/// Does the next step of a deletion: asks a keeper, drops a message, or ends a phase.
+pub(super) fn step(
+    address: &EntityAddress,
+    activation: &mut Activation,
+    wall_ms: u64,
+) -> DeletionStep {
+    if activation.draft.ask_next_keeper(address, wall_ms).is_some() {
+        return DeletionStep::Done;
     }
 
-    let key = first.key.clone();
+    // A receipt, and a message that the deletion has overtaken, are for no handler.
+    if let Some(first) = activation.inbox.first() {
+        let receipt = first.message.as_ref().ok().and_then(ErasureReceipt::in_message);
+        let record = activation.record();
+        if receipt.is_some() || record.is_closed() || record.is_stale_report(&first.key) {
+            let key = first.key.clone();
+            drop_message(activation, &key, receipt);
+            return DeletionStep::Done;
+        }
+    }
+
+    match activation.record().deletion_due_ms() {
+        Some(due_ms) if due_ms <= wall_ms => end_phase(address, activation, due_ms),
+        _ => DeletionStep::Open,
+    }
+}
+
+fn drop_message(activation: &mut Activation, key: &str, receipt: Option<ErasureReceipt>) {
     if let Some(receipt) = receipt {
-        activation.change_record(|record| record.apply_receipt(&key, receipt));
+        activation.draft.change_record(|record| record.apply_receipt(key, receipt));
     }
-    activation.remove_message(&key);
-    activation.prune_message_failures();
-    true
+    activation.remove_message(key);
+    activation.draft.pending_mut().note_removal(EntityRemoval::Final);
 }
 
-/// Opens a closed entity, or ends the wait for receipts, once the inbox has no message from before.
-fn end_phase(address: &EntityAddress, activation: &mut Activation, wall_ms: u64) -> bool {
-    let Some(due_ms) = activation.record().deletion_due_ms() else { return false };
-    let inbox = &activation.inbox;
-    let is_read = inbox.first().is_none()
-        && !inbox.may_have_message_before(due_ms)
-        && !activation.pending.receivers.contains(address);
-    // With no commit in flight, the next one to succeed has the opening. `releasable` relies on that.
-    if due_ms > wall_ms || !is_read || activation.committing.is_some() {
-        return false;
+/// Opens a closed entity, or ends the wait for receipts, once the inbox has no message from before `due_ms`.
+fn end_phase(address: &EntityAddress, activation: &mut Activation, due_ms: u64) -> DeletionStep {
+    // With no commit in flight, the next one to succeed has the opening. `releasable` relies on that. And a message of the
+    // entity to itself can be read only after its commit.
+    let awaits_commit = activation.commits.sealed().is_some()
+        || activation.draft.pending().receivers().contains(address);
+    let awaits_inbox =
+        activation.inbox.first().is_some() || activation.inbox.may_have_message_before(due_ms);
+
+    if awaits_commit || awaits_inbox {
+        let awaited = if awaits_commit { Awaited::Commit } else { Awaited::Inbox };
+        let is_closed = activation.record().is_closed();
+        return if is_closed { DeletionStep::Closed(awaited) } else { DeletionStep::Open };
     }
 
-    let record = activation.record_mut();
+    let record = activation.draft.record_mut();
     if record.is_closed() {
         record.reopen();
     } else {
         record.abandon_receipts();
     }
-    true
+    activation.draft.pending_mut().note_removal(EntityRemoval::Final);
+    DeletionStep::Done
 }
 
 /// Makes a closed entity read its inbox again, if a commit has stored a message from the entity to itself.
@@ -171,12 +158,12 @@ pub(super) fn note_commit(
 /// Takes the replies of a commit that has succeeded, and returns those that may leave now.
 pub(super) fn releasable(
     activation: &mut Activation,
-    mut replies: Vec<HeldReply>,
-) -> Vec<HeldReply> {
+    mut replies: Vec<WaitingReply>,
+) -> Vec<WaitingReply> {
     if activation.record().is_closed() {
-        activation.closed_replies.append(&mut replies);
-    } else {
-        replies.append(&mut activation.closed_replies);
+        activation.commits.keep_closed_replies(replies);
+        return Vec::new();
     }
+    replies.extend(activation.commits.take_closed_replies());
     replies
 }

@@ -23,28 +23,32 @@ pub(super) struct InboxEntry {
 
 #[derive(Debug, Default)]
 pub(super) struct EntityInbox {
-    /// True if the store may have messages that are not in the queue.
+    /// True if the store may have messages that are not in memory.
     has_unread: bool,
-    /// Wall clock at the start of the read in flight.
+    /// Wall clock before which the read in flight finds all messages.
     reading_ms: Option<u64>,
-    /// Wall clock up to which all messages were read.
+    /// Wall clock before which all messages were read.
     read_ms: u64,
     /// Time of the next read, if the last one has failed.
     retry_at: Option<Instant>,
-    /// Last call for which the queue was read again.
+    /// Last call for which the inbox was read again.
     refreshed_for: Option<EntityCallId>,
-    queue: VecDeque<InboxEntry>,
+    messages: VecDeque<InboxEntry>,
 }
 
 impl EntityInbox {
     /// Returns the message that is handled next.
     pub(super) fn first(&self) -> Option<&InboxEntry> {
-        self.queue.front()
+        self.messages.front()
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &str> {
+        self.messages.iter().map(|entry| entry.key.as_str())
     }
 
     /// Returns the keys and bodies of the messages after the first one, as far as they have this name.
     pub(super) fn further(&self, name: &str) -> Vec<(String, Bytes)> {
-        let further = self.queue.iter().skip(1).map_while(|entry| {
+        let further = self.messages.iter().skip(1).map_while(|entry| {
             let message = entry.message.as_ref().ok().filter(|message| message.name == name)?;
             Some((entry.key.clone(), message.body.clone()))
         });
@@ -53,8 +57,8 @@ impl EntityInbox {
 
     /// Removes a message from memory. Its row stays.
     pub(super) fn remove(&mut self, key: &str) -> Option<InboxEntry> {
-        let at = self.queue.iter().position(|queued| queued.key == key)?;
-        self.queue.remove(at)
+        let at = self.messages.iter().position(|entry| entry.key == key)?;
+        self.messages.remove(at)
     }
 
     pub(super) const fn has_unread(&self) -> bool {
@@ -76,35 +80,39 @@ impl EntityInbox {
 
     /// Returns true if the store may have an unknown message from before a time, which would be the next one.
     pub(super) fn may_have_message_before(&self, wall_ms: u64) -> bool {
-        self.queue.is_empty() && self.read_ms < wall_ms
+        self.messages.is_empty() && self.read_ms < wall_ms
     }
 
-    /// Reads the queue again for a call. Returns true once that is done.
-    pub(super) fn refresh(&mut self, call: EntityCallId) -> bool {
+    /// Drops the messages in memory, so that they are read again for a call. A read in flight may be too old, and ends first.
+    pub(super) fn refresh(&mut self, call: EntityCallId) {
         if !self.is_reading() && self.refreshed_for != Some(call) {
             self.refreshed_for = Some(call);
-            self.queue = VecDeque::new();
+            self.messages = VecDeque::new();
             self.read_ms = 0;
             self.has_unread = true;
         }
-        !self.is_reading() && !self.may_have_message_before(1)
     }
 
-    /// Notes that the wall clock was set back.
+    /// Returns true once the messages are read again for a call.
+    pub(super) fn is_fresh_for(&self, call: EntityCallId) -> bool {
+        let has_page = !self.messages.is_empty() || !self.has_unread;
+        self.refreshed_for == Some(call) && !self.is_reading() && has_page
+    }
+
+    /// Makes the reads so far, and the one in flight, prove nothing about the messages before a time.
     pub(super) fn reset_times(&mut self) {
         self.read_ms = 0;
         self.reading_ms = self.reading_ms.map(|_| 0);
     }
 
-    /// Starts a read, unless it has to wait.
-    pub(super) fn start_read(&mut self, now: Instant, wall_ms: u64) -> bool {
-        let starts =
-            !self.is_reading() && self.queue.is_empty() && self.retry_at.is_none_or(|at| at <= now);
-        if starts {
-            self.has_unread = false;
-            self.reading_ms = Some(wall_ms);
-        }
-        starts
+    /// Returns true if a read may begin. The messages in memory are handled first, because the read would return them again.
+    pub(super) fn may_read(&self, now: Instant) -> bool {
+        !self.is_reading() && self.messages.is_empty() && self.retry_at.is_none_or(|at| at <= now)
+    }
+
+    pub(super) const fn begin_read(&mut self, wall_ms: u64) {
+        self.has_unread = false;
+        self.reading_ms = Some(wall_ms);
     }
 
     pub(super) fn fail_read(&mut self, now: Instant) {
@@ -114,6 +122,7 @@ impl EntityInbox {
     }
 
     pub(super) fn finish_read(&mut self, page: RowPage, wall_ms: u64) {
+        debug_assert!(self.is_reading(), "a page of the inbox has come that was not requested");
         let began_ms = self.reading_ms.take().unwrap_or_default();
         if !page.has_more {
             self.read_ms = began_ms;
@@ -127,7 +136,7 @@ impl EntityInbox {
             let row = wire::decode::<MessageRow>(&value);
             sent_ms = sent_ms.min(MessageRow::time_ms(&key, row.as_ref().ok()));
             let message = row.map(|row| EntityMessage { name: row.name, body: row.body });
-            self.queue.push_front(InboxEntry { key, sent_ms, message });
+            self.messages.push_front(InboxEntry { key, sent_ms, message });
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Check of the [invariants of the host](super), for tests and simulated clusters.
+//! Check of the [invariants of the host](super), for tests and simulated clusters. `liveness` has the last of them.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use super::ShardHost;
 use super::activation::{Activation, LoadPhase};
-use super::occupancy::OccupancyEntry;
 use crate::address::EntityAddress;
 
 /// Number of entities in memory beyond which the totals are not checked, because each check visits all entities.
@@ -13,14 +13,34 @@ const SUMMED_MAX: usize = 256;
 /// First violation that a host has found. The test reads it, because a panic would only restart a supervised host.
 pub(crate) type FirstViolation = Arc<OnceLock<String>>;
 
+/// Guard that makes a panic during its life a violation. So a failed assertion fails the test, whatever the supervisor does.
+pub(super) struct PanicWatch(FirstViolation);
+
+impl Drop for PanicWatch {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.get_or_init(|| "an assertion of the host has failed".to_owned());
+        }
+    }
+}
+
 impl ShardHost {
     /// Makes the host check its invariants, if there is a place for the result.
     pub(crate) fn checked(self, violation: Option<FirstViolation>) -> Self {
         Self { violation, ..self }
     }
 
-    /// Checks an entity after its step.
-    pub(super) fn check_entity(&self, address: &EntityAddress, activation: &Activation) {
+    pub(super) fn watch_panics(&self) -> Option<PanicWatch> {
+        self.violation.clone().map(PanicWatch)
+    }
+
+    /// Checks an entity that stays in memory after its step.
+    pub(super) fn check_entity(
+        &self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &Activation,
+    ) {
         let Some(violation) = &self.violation else { return };
         let require = |holds: bool, otherwise: &str| {
             if !holds {
@@ -30,75 +50,86 @@ impl ShardHost {
 
         let shard = address.shard();
         require(self.shards.contains(shard), "is in memory without its shard");
-        if activation.load != LoadPhase::NotRequested {
+        if activation.load() != LoadPhase::NotRequested {
             require(self.shards.epoch(shard).is_some(), "was read without an epoch");
         }
-        if activation.load != LoadPhase::Done {
+        if activation.load() != LoadPhase::Done {
             require(!activation.has_unfinished_work(), "has a turn or changes before its record");
         }
 
         #[cfg(test)]
-        require(!activation.has_unmarked_change(), "has a change that no commit will write");
+        require(!activation.draft.has_unmarked_change(), "has a change that no commit will write");
 
-        if activation.running.as_ref().is_some_and(|turn| turn.result.is_none()) {
+        if activation.runner.running().is_some() {
             require(activation.record().rows.journal.is_none(), "runs a handler beside a journal");
         }
 
-        let pending = &activation.pending;
-        if pending.is_empty() {
-            let waiting = pending.replies.len()
-                + pending.barriers.len()
-                + pending.publications.len()
-                + pending.receivers.len();
-            require(waiting == 0, "has effects that wait for no commit");
+        if activation.draft.pending().is_empty() {
+            require(
+                activation.commits.pending_effects() == 0,
+                "has effects that wait for no commit",
+            );
         } else {
-            let will_commit = activation.is_queued_for_commit || activation.committing.is_some();
-            require(will_commit, "has changes, and is not queued for a commit");
+            require(
+                activation.commits.is_committing(),
+                "has changes, and is not queued for a commit",
+            );
         }
 
-        if activation.occupancy.is_idle() && self.shards.is_open(shard) {
-            let has_work = activation.has_unfinished_work() || !activation.calls.is_empty();
+        if activation.residence.is_idle() && self.shards.is_open(shard) {
+            let has_work = activation.has_unfinished_work() || activation.calls.first().is_some();
             require(!has_work, "has work, and can be evicted");
+        }
+
+        if let Err(lack) = self.check_step_liveness(now, address, activation) {
+            require(false, &lack);
+        }
+    }
+
+    /// Checks the host after an input or a timeout.
+    pub(super) fn check_host(&self) {
+        let Some(violation) = &self.violation else { return };
+        if let Err(found) = self.check_totals().and_then(|()| self.check_liveness()) {
+            violation.get_or_init(|| found);
         }
     }
 
     /// Checks that the budgets of the host agree with its entities.
-    pub(super) fn check_totals(&self) {
-        let Some(violation) = &self.violation else { return };
+    fn check_totals(&self) -> Result<(), String> {
         let in_memory = self.activations.len();
         if in_memory > self.config.entities_max {
-            violation
-                .get_or_init(|| format!("{in_memory} entities are in memory, beyond the limit"));
+            return Err(format!("{in_memory} entities are in memory, beyond the limit"));
         }
         if in_memory > SUMMED_MAX {
-            return;
+            return Ok(());
         }
 
         let mut calls = 0;
         let mut occupants = 0;
         let mut woken = 0;
         for activation in self.activations.values() {
-            calls += activation.open_calls().count() + activation.parked.len();
-            calls += activation.closed_replies.len();
-            calls += activation.uncommitted().map(|changes| changes.replies.len()).sum::<usize>();
-            occupants += usize::from(activation.occupancy != OccupancyEntry::Uncounted);
-            woken += usize::from(activation.wake.is_some());
+            let has_call = activation.runner.source().is_some_and(|source| source.call().is_some());
+            calls +=
+                usize::from(has_call) + activation.calls.count() + activation.commits.reply_count();
+            occupants += usize::from(activation.residence.is_counted());
+            woken += usize::from(activation.residence.wake().is_some());
         }
 
         let compare = |what: &str, counted: usize, found: usize| {
-            if counted != found {
-                violation
-                    .get_or_init(|| format!("the host counts {counted} {what}, and has {found}"));
+            if counted == found {
+                return Ok(());
             }
+            Err(format!("the host counts {counted} {what}, and has {found}"))
         };
-        compare("calls", self.calls.used(), calls);
-        compare("idle or busy entities", self.occupancy.counted(), occupants);
-        compare("woken entities", self.wakes.woken_count(), woken);
+        compare("calls", self.calls.used(), calls)?;
+        compare("idle or busy entities", self.occupancy.counted(), occupants)?;
+        compare("woken entities", self.wakes.woken_count(), woken)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::time::Duration;
 
     use macula_core::clock::{Clock as _, TokioClock};
@@ -118,7 +149,9 @@ mod tests {
         host.shards.open(address.shard().clone(), 0);
         host.shards.poll_request();
         host.handle(now, Input::Acquired(Ok(1)));
-        host.activate(now, &address).unwrap().finish_load(&address, None, false);
+        let id = host.activate(now, address.clone());
+        host.advance(now, &address);
+        host.handle(now, Input::Loaded(id, Ok(None)));
 
         host.change(now, &address, change);
         host.handle_timeout(now);
@@ -127,11 +160,13 @@ mod tests {
 
     #[test]
     fn check_finds_a_state_that_is_not_marked_for_a_commit() {
-        let marked = violation_after(|_, entity| entity.record_mut().state = Some("new".into()));
+        let marked = violation_after(|_, entity| {
+            entity.draft.record_mut().state = Some("new".into());
+        });
         assert_eq!(marked, None);
 
         let unmarked = violation_after(|_, entity| {
-            entity.change_record(|record| {
+            entity.draft.change_record(|record| {
                 record.state = Some("new".into());
                 false
             });
@@ -143,5 +178,27 @@ mod tests {
     fn check_finds_a_call_that_no_entity_has() {
         let lost = violation_after(|host, _| assert!(host.calls.take(0, 1)));
         assert_eq!(lost.unwrap(), "the host counts 1 calls, and has 0");
+    }
+
+    #[test]
+    fn check_finds_changes_that_the_commit_queue_lacks() {
+        let lost = violation_after(|_, entity| {
+            entity.draft.record_mut().state = Some("new".into());
+            entity.commits.note_queued();
+        });
+        assert_eq!(lost.unwrap(), "cart/a waits for Commit, which is not going to come");
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    fn broken_premise_is_a_violation_although_its_panic_is_caught() {
+        let now = TokioClock.now();
+        let violation = FirstViolation::default();
+        let mut host = ShardHost::new(Config::default(), (now, Duration::ZERO), 1)
+            .checked(Some(Arc::clone(&violation)));
+
+        let unknown_commit = Input::Committed(7, Ok(()));
+        catch_unwind(AssertUnwindSafe(|| host.handle(now, unknown_commit))).unwrap_err();
+        assert_eq!(violation.get().unwrap(), "an assertion of the host has failed");
     }
 }

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::activation::Activation;
 use super::messages::Output;
 use crate::address::EntityAddress;
+use crate::draft::EntityDraft;
 use crate::placement::keeper_notes::{KeeperNote, KeeperNotes};
 
 /// Time after which a note is written again that the table does not show.
@@ -45,49 +45,51 @@ impl HostKeeperNotes {
         now: Instant,
         wall_ms: u64,
         address: &EntityAddress,
-        activation: &mut Activation,
+        draft: &mut EntityDraft,
         outputs: &mut VecDeque<Output>,
     ) {
-        let Some(obsolete_ms) = activation.record().obsolete_ms() else { return };
+        let Some(obsolete_ms) = draft.record().obsolete_ms() else { return };
 
         let mut awaits_note = false;
-        for keeper in activation.record().keepers() {
-            awaits_note |= self.write(now, address, KeeperNote::of(address, keeper), outputs);
+        for keeper in draft.record().keepers() {
+            let note = KeeperNote::of(address, keeper);
+            if self.lacks(address.kind(), &note) {
+                awaits_note = true;
+                self.write(now, address, note, outputs);
+            }
         }
         if obsolete_ms > wall_ms {
             return;
         }
 
         if awaits_note {
-            activation.record_mut().renew_stamp(wall_ms);
+            draft.record_mut().renew_stamp(wall_ms);
             return;
         }
         let is_noted =
             |keeper: &str| self.stored.contains(address.kind(), &KeeperNote::of(address, keeper));
         // If that leaves the record empty, the commit deletes its row.
-        activation.shrink_record(|record| {
+        draft.shrink_record(|record| {
             record.clear_history();
             record.forget_keepers(is_noted);
         });
     }
 
-    /// Writes a note, unless that is under way. Returns true if the table lacks the note, and has space for it.
+    /// Returns true if the table lacks a note, and has space for it.
+    fn lacks(&self, kind: &str, note: &KeeperNote) -> bool {
+        !self.stored.contains(kind, note) && note.fits_beside(self.stored.notes(kind).count())
+    }
+
+    /// Writes a note that the table lacks, unless that is under way, or the notes under way have taken its space.
     fn write(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         note: KeeperNote,
         outputs: &mut VecDeque<Output>,
-    ) -> bool {
+    ) {
         let kind = &address.shard().kind;
-        if self.stored.contains(kind, &note) {
-            return false;
-        }
         let stored_count = self.stored.notes(kind).count();
-        if !note.fits_beside(stored_count) {
-            return false;
-        }
-
         self.written.retain(|(kind, note), at| {
             now < *at + REWRITE_DELAY && !self.stored.contains(kind, note)
         });
@@ -100,6 +102,5 @@ impl HostKeeperNotes {
             self.written.insert(entry, now);
             outputs.push_back(Output::NoteKeeper(key));
         }
-        true
     }
 }

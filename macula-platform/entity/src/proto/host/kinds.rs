@@ -76,16 +76,15 @@ impl HostedKinds {
         }
     }
 
-    /// Notes the start of a sweep. Returns false if the last one still runs.
-    pub(super) fn begin_sweep(&mut self, kind: &str) -> bool {
-        let Some(hosted) = self.0.get_mut(kind) else { return false };
-        let was_sweeping = std::mem::replace(&mut hosted.is_sweeping, true);
-        !was_sweeping
+    pub(super) fn is_sweeping(&self, kind: &str) -> bool {
+        self.0.get(kind).is_some_and(|hosted| hosted.is_sweeping)
     }
 
-    pub(super) fn end_sweep(&mut self, kind: &str) {
-        if let Some(hosted) = self.0.get_mut(kind) {
-            hosted.is_sweeping = false;
-        }
+    pub(super) fn begin_sweep(&mut self, kind: &Arc<str>) {
+        self.0.entry(Arc::clone(kind)).or_default().is_sweeping = true;
+    }
+
+    pub(super) fn end_sweep(&mut self, kind: Arc<str>) {
+        self.0.entry(kind).or_default().is_sweeping = false;
     }
 }

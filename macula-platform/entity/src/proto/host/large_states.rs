@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::address::{EntityAddress, ShardId};
-use crate::limits::{COLLECTIONS_MAX, RECORD_LEN_MAX};
-use crate::rows::reference;
+use crate::limits::RECORD_LEN_MAX;
 
 /// Length from which an entity is named.
 const NAMED_LEN_MIN: usize = RECORD_LEN_MAX / 100 * 80;
@@ -14,18 +13,6 @@ const KEPT_LEN_MIN: usize = RECORD_LEN_MAX / 100 * 75;
 
 /// Maximum number of large entities that a node names.
 const NAMED_MAX: usize = 1_000;
-
-/// Returns the remedy for a state that is too long.
-pub(super) fn advice(state: Option<&[u8]>) -> String {
-    if reference::all_in(state).len() < COLLECTIONS_MAX {
-        return "remove data, or keep the parts that grow in an `EntityLog` or an `EntityMap`"
-            .to_owned();
-    }
-    format!(
-        "only {COLLECTIONS_MAX} collections of an entity have rows, and further ones keep their entries in the state. \
-         Remove data, or merge the collections into one `EntityMap` with a tuple as its key"
-    )
-}
 
 /// Length of the state and the reminders of each named entity.
 #[derive(Debug, Default)]

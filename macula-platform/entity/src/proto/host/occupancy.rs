@@ -19,6 +19,15 @@ impl NumberSequence {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntityUse {
+    /// The record is not read yet.
+    Loading,
+    Busy,
+    /// The entity could leave memory without a loss.
+    Idle,
+}
+
 /// Place of one entity in the [`EntityOccupancy`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OccupancyEntry {
@@ -39,13 +48,18 @@ impl OccupancyEntry {
 pub(super) struct EntityOccupancy {
     /// Entities without work, in the order in which their work ended.
     idle: BTreeMap<u64, EntityAddress>,
+    idle_numbers: NumberSequence,
     /// Entities with work, by tenant.
     busy: FairShares<u64>,
 }
 
 impl EntityOccupancy {
-    pub(super) const fn new(entities_max: usize) -> Self {
-        Self { idle: BTreeMap::new(), busy: FairShares::new(entities_max) }
+    pub(super) fn new(entities_max: usize) -> Self {
+        Self {
+            idle: BTreeMap::new(),
+            idle_numbers: NumberSequence::default(),
+            busy: FairShares::new(entities_max),
+        }
     }
 
     /// Returns true if a tenant may have one more busy entity.
@@ -58,31 +72,29 @@ impl EntityOccupancy {
         self.idle.values().next()
     }
 
-    pub(super) fn set_busy(&mut self, address: &EntityAddress, entry: &mut OccupancyEntry) {
-        if *entry == OccupancyEntry::Busy {
-            return;
-        }
-
-        self.remove(address, entry);
-        if self.busy.take(address.tenant_key(), 1) {
-            *entry = OccupancyEntry::Busy;
-        }
-    }
-
-    pub(super) fn set_idle(
+    /// Counts an entity by its use. An entity that stays idle keeps its place in the order of eviction.
+    pub(super) fn count(
         &mut self,
         address: &EntityAddress,
         entry: &mut OccupancyEntry,
-        numbers: &mut NumberSequence,
+        usage: EntityUse,
     ) {
-        if entry.is_idle() {
-            return;
+        match (usage, *entry) {
+            (EntityUse::Idle, OccupancyEntry::Idle(_))
+            | (EntityUse::Loading | EntityUse::Busy, OccupancyEntry::Busy) => {}
+            (EntityUse::Idle, _) => {
+                self.remove(address, entry);
+                let number = self.idle_numbers.next();
+                self.idle.insert(number, address.clone());
+                *entry = OccupancyEntry::Idle(number);
+            }
+            (EntityUse::Loading | EntityUse::Busy, _) => {
+                self.remove(address, entry);
+                if self.busy.take(address.tenant_key(), 1) {
+                    *entry = OccupancyEntry::Busy;
+                }
+            }
         }
-
-        self.remove(address, entry);
-        let number = numbers.next();
-        self.idle.insert(number, address.clone());
-        *entry = OccupancyEntry::Idle(number);
     }
 
     pub(super) fn remove(&mut self, address: &EntityAddress, entry: &mut OccupancyEntry) {

@@ -1,266 +1,187 @@
-//! Outcome of a turn: its changes go into the entity's next commit, and its reply waits for that commit.
-//!
-//! The success of a commit releases what has waited for it, and its failure removes its entities from memory.
+//! End of a turn: its changes go into the entity's next commit, and its reply waits for that commit.
 
 use std::task::{Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use macula_core::clock::deadline_after;
-
-use super::activation::{
-    Activation, ActorPhase, CurrentTurn, HandledWork, HeldReply, ParkedCall, TurnSource,
-    WaitingCall,
-};
+use super::activation::Activation;
+use super::awaited::{Awaited, Step};
+use super::calls::WaitingCall;
+use super::entity_commits::{HandledWork, WaitingReply};
 use super::messages::{ActivationId, ActorEvent, Output};
-use super::overflow::{self, NeededSpace};
+use super::overflow::NeededSpace;
 use super::quota::QuotaLimit;
 use super::reply_quota::{self, ReplyCharge};
-use super::turn_changes::{TurnChanges, TurnResult, reply_of};
+use super::residence::IdleStay;
+use super::runner::{ActorPhase, EndedTurn, TurnResult, TurnSource, reply_of};
 use super::{ShardHost, deletion};
 use crate::address::EntityAddress;
-use crate::error::{EntityStoreError, Error};
+use crate::draft::turn_changes::{JournalProgress, TurnCause, TurnChanges, TurnFacts};
+use crate::error::Error;
 use crate::limits::millis;
+use crate::rows;
 use crate::rows::record::EntityRecord;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::replies::stored_len;
+use crate::rows::usage;
 use crate::turn::TurnOutcome;
 use crate::wire::{CallAttempt, Response};
 
-/// Delay of a message or a reminder whose turn could not read the store, or was stopped. Such a turn counts as no attempt.
-const INTERRUPTION_DELAY: Duration = Duration::from_millis(500);
-
-struct EndedTurn {
-    source: TurnSource,
-    result: TurnResult,
-    charge: ReplyCharge,
-}
+/// Result of a handler, before the host has checked it.
+pub(super) type HandlerResult = Result<Box<TurnOutcome>, Error>;
 
 impl ShardHost {
     pub(super) fn on_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
         let address = &id.address;
-        self.change_current(now, id, |host, activation| {
-            let unfinished = activation.running.as_ref().filter(|turn| turn.result.is_none());
-            let unfinished = unfinished.map(|turn| turn.number);
-            match event {
-                ActorEvent::Started => activation.actor = ActorPhase::Running,
-                ActorEvent::StartFailed(reason) => {
-                    host.set_problem(now, address, format!("its actor does not start: {reason}"));
+        self.change_current(now, id, |host, activation| match event {
+            ActorEvent::Started => activation.runner.set_actor(ActorPhase::Running),
+            ActorEvent::StartFailed(reason) => {
+                host.set_problem(now, address, format!("its actor does not start: {reason}"));
+            }
+            ActorEvent::AwaitsCommit(barrier) => match activation.newest_effects() {
+                Some(effects) => effects.barriers.push(barrier),
+                None => host.outputs.push_back(Output::Respond(barrier, Response::Accepted)),
+            },
+            ActorEvent::Finished(number, result) => {
+                // The report of the actor's exit may have come first, and has then ended that turn.
+                if activation.runner.running() == Some(number)
+                    && let Some(source) = activation.runner.take_running()
+                {
+                    host.on_result(now, address, activation, source, result);
                 }
-                ActorEvent::AwaitsCommit(barrier) => match activation.last_changes() {
-                    Some(changes) => changes.barriers.push(barrier),
-                    None => host.outputs.push_back(Output::Respond(barrier, Response::Accepted)),
-                },
-                ActorEvent::Finished(number, result) if unfinished == Some(number) => {
-                    host.set_result(now, address, activation, result);
+            }
+            ActorEvent::Stopped(reason) if activation.runner.runs_background() => {
+                host.cancel_background(now, address, activation, &reason);
+            }
+            ActorEvent::Exited(reason) | ActorEvent::Stopped(reason) => {
+                activation.runner.set_actor(ActorPhase::Starting);
+                if let Some(source) = activation.runner.take_running() {
+                    let reason = format!("the actor of {address} has ended: {reason}");
+                    host.set_problem(now, address, reason.clone());
+                    host.on_result(now, address, activation, source, Err(Error::Failed(reason)));
                 }
-                ActorEvent::Finished(..) => {}
-                ActorEvent::Stopped(reason) if activation.runs_background() => {
-                    activation.actor = ActorPhase::Awaited;
-                    host.log_cancelled(
-                        address,
-                        activation,
-                        &format!("its actor was stopped ({reason})"),
-                    );
-                    activation.running = None;
-                    activation.change_record(|record| record.failures.cancel_starts(|_| false));
-                    activation.paused_until = Some(now + INTERRUPTION_DELAY);
-                }
-                ActorEvent::Exited(reason) | ActorEvent::Stopped(reason) => {
-                    activation.actor = ActorPhase::Awaited;
-                    if unfinished.is_some() {
-                        let reason = format!("the actor of {address} has ended: {reason}");
-                        host.set_problem(now, address, reason.clone());
-                        host.set_result(now, address, activation, Err(Error::Failed(reason)));
-                    }
-                }
-                // The next turn asks for a new actor.
-                ActorEvent::Gone => {
-                    activation.actor = ActorPhase::NotRequested;
-                    host.outputs.push_back(Output::StopActor(activation.number));
-                }
+            }
+            // The next turn asks for a new actor.
+            ActorEvent::Gone => {
+                activation.runner.set_actor(ActorPhase::NotRequested);
+                host.outputs.push_back(Output::StopActor(activation.number()));
             }
         });
     }
 
-    /// Gives the running turn its result.
-    pub(super) fn set_result(
+    /// Gives up the turn of a message or a reminder whose actor was stopped. That is not its fault, so it uses no attempt.
+    fn cancel_background(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
-        mut result: Result<Box<TurnOutcome>, Error>,
+        reason: &str,
     ) {
-        let Some(turn) = activation.running.take() else { return };
-        if let Some(reason) = result.as_mut().ok().and_then(|it| it.actions.interruption.take()) {
-            return match turn.source {
-                TurnSource::Call(call) => {
-                    self.respond(
-                        address,
-                        call.responder,
-                        Response::Retry { reason, may_have_run: false },
-                    );
-                }
-                TurnSource::Background(work) => {
-                    activation.change_record(|record| {
-                        record.failures.cancel_starts(|other| *other != work)
-                    });
-                    activation.paused_until = Some(now + INTERRUPTION_DELAY);
-                    self.set_problem(now, address, format!("{work} waits for the store: {reason}"));
-                }
-            };
-        }
-
-        let is_volatile = self.kinds.options(address.kind()).is_volatile;
-        let wall_ms = self.wall_ms(now);
-        let result = result.and_then(|mut outcome| {
-            if outcome.actions.deletes {
-                if let Some(host) = &self.outdated_host {
-                    return Err(host.refusal("a final deletion"));
-                }
-                deletion::prepare(address, &mut outcome);
-            }
-            TurnChanges::new(address, activation, &turn.source, outcome, is_volatile, wall_ms)
-        });
-        let result = result.map_err(Error::shortened);
-        activation.running = Some(CurrentTurn { result: Some(Box::new(result)), ..turn });
+        self.log_cancelled(address, activation, &format!("its actor was stopped ({reason})"));
+        activation.runner.take_running();
+        activation.runner.set_actor(ActorPhase::Starting);
+        activation.runner.pause(now);
+        activation.draft.change_record(|record| record.failures.cancel_starts(|_| false));
     }
 
-    /// Ends a turn that has a result, unless it has to wait for its tenant's quota or for space in the record.
+    /// Ends a call as a handler would, so that its result has the same limits, and is committed once.
+    pub(super) fn end_without_handler(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        call: WaitingCall,
+        result: HandlerResult,
+    ) -> Step {
+        self.on_result(now, address, activation, TurnSource::Call(call), result);
+        self.finish_turn(now, address, activation)
+    }
+
+    /// Checks the result of a handler, and keeps it for [`finish_turn`](Self::finish_turn). An interrupted turn ends here.
+    fn on_result(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        source: TurnSource,
+        mut result: HandlerResult,
+    ) {
+        if let Ok(outcome) = &mut result
+            && let Some(reason) = outcome.actions.interruption.take()
+        {
+            return self.interrupt(now, address, activation, source, reason);
+        }
+
+        let facts = TurnFacts {
+            address,
+            cause: cause_of(address, activation, &source),
+            is_volatile: self.kinds.options(address.kind()).is_volatile,
+            wall_ms: self.wall_ms(now),
+        };
+        let checked = result.and_then(|outcome| match &self.outdated_host {
+            Some(host) if outcome.actions.deletes => Err(host.refusal("a final deletion")),
+            _ => TurnChanges::new(activation.record(), facts, outcome),
+        });
+        let result = checked.map_err(Error::shortened);
+        activation.runner.set_ended(Box::new(EndedTurn { source, result }));
+    }
+
+    /// Ends a turn whose handler could not start, or could not read its rows. Its request is handled again.
+    fn interrupt(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        source: TurnSource,
+        reason: String,
+    ) {
+        match source {
+            TurnSource::Call(call) => {
+                let retry = Response::Retry { reason, may_have_run: false };
+                self.respond(address, call.responder, retry);
+            }
+            TurnSource::Background { work, .. } => {
+                let draft = &mut activation.draft;
+                draft.change_record(|record| record.failures.cancel_starts(|other| *other != work));
+                activation.runner.pause(now);
+                self.set_problem(now, address, format!("{work} waits for the store: {reason}"));
+            }
+        }
+    }
+
+    /// Ends the current turn, if it has a result that the quota and the next commit can take. After `Done`, there is no turn.
     pub(super) fn finish_turn(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
-    ) {
-        let Some(CurrentTurn { number, mut source, result: Some(mut result) }) =
-            activation.running.take_if(|turn| turn.result.is_some())
-        else {
-            return;
-        };
+    ) -> Step {
+        if activation.runner.running().is_some() {
+            return Step::Wait(Awaited::Handler);
+        }
+        let Some(mut turn) = activation.runner.take_ended() else { return Step::Done };
 
-        let charge = match self.check_quota(now, address, activation.record(), &source, &mut result)
-        {
+        // After a wait, all checks run again, because the quota and the pending commit have changed.
+        let charge = match self.check_quota(now, address, activation.record(), &mut turn) {
             Poll::Ready(Ok(charge)) => charge,
             Poll::Ready(Err(error)) => {
-                return self.refuse_turn(now, address, activation, source, error);
+                self.refuse_turn(now, address, activation, turn.source, error);
+                return Step::Done;
             }
             Poll::Pending => {
-                // The measurement of the tenant runs this step again.
-                activation.running = Some(CurrentTurn { number, source, result: Some(result) });
-                return;
+                activation.runner.set_ended(turn);
+                return Step::Wait(Awaited::Measurement);
             }
         };
-
-        if let Ok(changes) = &mut *result
-            && !changes.write_journal(address, activation)
-        {
-            // The end of a commit runs this step again.
-            activation.running = Some(CurrentTurn { number, source, result: Some(result) });
-            return;
+        if let Step::Wait(awaited) = make_space(address, activation, &mut turn, self.wall_ms(now)) {
+            activation.runner.set_ended(turn);
+            return Step::Wait(awaited);
         }
 
-        let wall_ms = self.wall_ms(now);
-        if let Some(needed) = needed_space(activation, &mut source, &result, wall_ms)
-            && !overflow::make_space(address, activation, needed)
-        {
-            // The end of a commit runs this step again.
-            activation.running = Some(CurrentTurn { number, source, result: Some(result) });
-            return;
+        if turn.result.as_ref().is_ok_and(TurnChanges::is_final_deletion) {
+            self.end_earlier_calls(address, activation, &mut turn.source);
         }
-
-        if (*result).as_ref().is_ok_and(|changes| changes.outcome.actions.deletes) {
-            self.end_earlier_calls(address, activation, &mut source);
-        }
-
-        self.end_turn(now, address, activation, EndedTurn { source, result: *result, charge });
-    }
-
-    /// Adds the result of a turn to the next commit, which has the space for it.
-    fn end_turn(
-        &mut self,
-        now: Instant,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        turn: EndedTurn,
-    ) {
-        let EndedTurn { source, result, charge } = turn;
-        let wall_ms = self.wall_ms(now);
-        // Nothing else uses an entity while its turn runs.
-        let began = std::mem::replace(&mut activation.last_used, now);
-
-        let has_succeeded = result.is_ok();
-        let own = result.as_ref().ok().and_then(|changes| changes.outcome.actions.rows.as_deref());
-        let wakes = own.map(|own| own.wakes.clone()).unwrap_or_default();
-        activation.wake_parked(&wakes);
-        match (source, result) {
-            (TurnSource::Call(call), Ok(changes)) if let Some(parking) = wakes.parking => {
-                debug_assert!(call.attempt.is_idempotent(), "a parked call may run again");
-                let reply = changes.outcome.reply.clone();
-                let has_written = changes.has_rows;
-                self.apply(address, activation, changes, wall_ms);
-
-                let wait_end =
-                    call.parked_until.unwrap_or_else(|| deadline_after(now, parking.wait));
-                let until = wait_end.min(call.deadline);
-                activation.parked.push_back(ParkedCall {
-                    call,
-                    parking,
-                    until,
-                    reply,
-                    has_written,
-                });
-            }
-            (TurnSource::Call(call), result) => {
-                // A stranger can name any number of entities that do not exist. An actor without code of the program keeps
-                // nothing for the next call, so such names need not displace other entities.
-                let is_absent = !has_succeeded && activation.record().state.is_none();
-                activation.leaves_at_once |= is_absent && !activation.class.has_side_effects();
-                self.finish_call(now, activation, call, result, charge);
-            }
-            (TurnSource::Background(work), Err(error)) => {
-                self.fail_background(now, address, activation, work.clone(), error.to_string());
-                self.charge_failure(address, activation, work, began);
-            }
-            (TurnSource::Background(work), Ok(changes)) => {
-                self.remove_handled(activation, work);
-                self.apply(address, activation, changes, wall_ms);
-            }
-        }
-
-        if has_succeeded {
-            self.clear_problem(address, activation);
-        }
-    }
-
-    /// Keeps other calls from storing anything of an entity again that the turn deletes.
-    fn end_earlier_calls(
-        &mut self,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        source: &mut TurnSource,
-    ) {
-        for call in deletion::take_overtaken_calls(activation, source.call()) {
-            self.respond(address, call.responder, Response::Refused(deletion::refusal(address)));
-        }
-        // These replies return to the record with the outcome of the deleting call.
-        if let TurnSource::Call(WaitingCall { stored: Some(replies), .. }) = source {
-            replies.erase_replies();
-        }
-    }
-
-    /// Ends the wait of a call that no turn has woken.
-    pub(super) fn unpark(
-        &mut self,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        parked: ParkedCall,
-    ) {
-        let ParkedCall { call, reply, has_written, .. } = parked;
-        self.reply(
-            address,
-            activation,
-            HeldReply { responder: call.responder, outcome: Ok(reply), has_written },
-        );
+        self.end_turn(now, address, activation, *turn, charge);
+        Step::Done
     }
 
     /// Checks a result against the quota of its tenant. Changes that do not fit are replaced by their error.
@@ -271,18 +192,17 @@ impl ShardHost {
         now: Instant,
         address: &EntityAddress,
         record: &EntityRecord,
-        source: &TurnSource,
-        result: &mut TurnResult,
+        turn: &mut EndedTurn,
     ) -> Poll<Result<ReplyCharge, Error>> {
-        let growth = result.as_ref().map_or(0, |changes| changes.growth);
+        let growth = turn.result.as_ref().map_or(0, |changes| changes.cost().growth);
         if let Err(error) = ready!(self.quotas.check(now, address, growth, QuotaLimit::Quota)) {
-            *result = Err(error);
+            turn.result = Err(error);
         }
 
-        match source.call() {
-            Some(call) if is_stored(&call.attempt, result) => {
+        match turn.source.call() {
+            Some(call) if is_stored(&call.attempt, &turn.result) => {
                 let wall_ms = self.wall_ms(now);
-                reply_quota::charge(&mut self.quotas, now, wall_ms, record, call, result)
+                reply_quota::charge(&mut self.quotas, now, wall_ms, record, call, &turn.result)
             }
             _ => Poll::Ready(Ok(ReplyCharge::default())),
         }
@@ -301,9 +221,66 @@ impl ShardHost {
             TurnSource::Call(call) => {
                 self.respond(address, call.responder, Response::Refused(error));
             }
-            TurnSource::Background(work) => {
+            TurnSource::Background { work, .. } => {
                 self.fail_background(now, address, activation, work, error.to_string());
             }
+        }
+    }
+
+    /// Keeps other calls from storing anything of an entity again that the turn deletes.
+    fn end_earlier_calls(
+        &mut self,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        source: &mut TurnSource,
+    ) {
+        for call in deletion::take_overtaken_calls(&mut activation.calls, source.call()) {
+            self.respond(address, call.responder, Response::Refused(deletion::refusal(address)));
+        }
+        // These replies return to the record with the outcome of the deleting call.
+        if let TurnSource::Call(WaitingCall { stored: Some(replies), .. }) = source {
+            replies.erase_replies();
+        }
+    }
+
+    /// Adds the result of a turn to the next commit, which has the space for it.
+    fn end_turn(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        turn: EndedTurn,
+        charge: ReplyCharge,
+    ) {
+        let EndedTurn { source, mut result } = turn;
+        let has_succeeded = result.is_ok();
+        activation.residence.note_use(now);
+
+        // The turn wakes other calls before its own one is parked, so that it cannot wake itself.
+        let wakes = result.as_mut().map(TurnChanges::take_wakes).unwrap_or_default();
+        activation.calls.wake(&wakes);
+
+        match (source, result) {
+            (TurnSource::Call(call), Ok(changes)) if let Some(parking) = wakes.parking => {
+                debug_assert!(call.attempt.is_idempotent(), "a parked call runs more than once");
+                activation.calls.park(now, call, parking, changes.reply().clone());
+                self.apply(now, address, activation, changes);
+            }
+            (TurnSource::Call(call), result) => {
+                self.finish_call(now, activation, call, result, charge);
+            }
+            (TurnSource::Background { work, began }, Err(error)) => {
+                self.fail_background(now, address, activation, work.clone(), error.to_string());
+                self.charge_failure(address, activation, work, began);
+            }
+            (TurnSource::Background { work, .. }, Ok(changes)) => {
+                self.remove_handled(activation, work);
+                self.apply(now, address, activation, changes);
+            }
+        }
+
+        if has_succeeded {
+            self.clear_problem(address, activation);
         }
     }
 
@@ -313,14 +290,15 @@ impl ShardHost {
         if let EntityWork::Message(key) = &work {
             if planted!(self.bug, crate::bug::EntityDefect::KeepsMessage) {
                 activation.inbox.remove(key);
+                activation.prune_message_failures();
+            } else {
+                activation.remove_message(key);
             }
-            activation.remove_message(key);
-            activation.prune_message_failures();
         }
-        activation.pending.background.push(HandledWork { work, number });
+        activation.commits.note_handled(HandledWork { work, number });
     }
 
-    /// Applies the result of a call, and stores its outcome for other attempts.
+    /// Applies the result of a call, stores its outcome for other attempts, and replies.
     fn finish_call(
         &mut self,
         now: Instant,
@@ -332,43 +310,66 @@ impl ShardHost {
         let WaitingCall { attempt, responder, stored, .. } = call;
         let address = &attempt.to;
         let options = self.kinds.options(address.kind());
-        let wall_ms = self.wall_ms(now);
-        let is_stored = is_stored(&attempt, &result);
         let outcome = reply_of(&result);
 
-        let mut has_written = is_stored && !options.is_volatile;
+        // A volatile entity keeps the outcome in memory, until it has another reason for a commit.
+        let is_stored = is_stored(&attempt, &result);
+        let has_rows = result.as_ref().is_ok_and(|changes| changes.cost().has_rows);
+        let has_written = has_rows || (is_stored && !options.is_volatile);
+
         match result {
-            Ok(changes) => {
-                has_written |= changes.has_rows;
-                self.apply(address, activation, changes, wall_ms);
-            }
-            Err(Error::Undecodable(reason)) => self.set_problem(now, address, reason),
-            Err(_) => {}
+            Ok(changes) => self.apply(now, address, activation, changes),
+            Err(error) => self.note_failed_call(now, address, activation, error),
         }
 
         if is_stored {
-            activation.change_record(|record| {
-                // `overflow::look_up` reads no row for a session that is in the record. So the earlier replies of the caller
-                // return to the record with the new one.
+            let wall_ms = self.wall_ms(now);
+            activation.draft.change_record(|record| {
+                // A lookup reads no row for a session that is in the record. So the earlier replies of the caller return to
+                // the record with the new one.
                 record.add_replies(stored.map(|rows| *rows).unwrap_or_default());
                 record.store_outcome(&attempt, &outcome, wall_ms, millis(options.once_ttl));
                 if charge.is_discarded {
                     record.discard_outcome(&attempt);
                 }
-                // A volatile entity keeps the outcome in memory, until it has another reason for a commit.
                 has_written
             });
-            overflow::move_excess(address, activation);
+            activation.reply_mover(address).move_excess();
         }
-        reply_quota::reserve(&mut self.quotas, address, activation, charge, has_written);
+
+        // A later commit writes the outcome of a volatile entity, and no quota may refuse that one. So it counts from now on.
+        if has_written {
+            activation.draft.pending_mut().add_growth(charge.growth);
+            self.quotas.reserve(address, charge.growth);
+        } else {
+            self.quotas.reserve(address, activation.draft.add_unwritten_reply(charge.growth));
+        }
 
         // The process has survived this request, so its earlier crashes no longer count.
         let work = EntityWork::Call(attempt.message.name);
         if activation.record().failures.crashes(&work) > 0 {
-            activation.record_mut().failures.retain(|other| *other != work);
+            activation.draft.record_mut().failures.retain(|other| *other != work);
         }
 
-        self.reply(address, activation, HeldReply { responder, outcome, has_written });
+        self.reply(address, activation, WaitingReply { responder, outcome, has_written });
+    }
+
+    fn note_failed_call(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        error: Error,
+    ) {
+        if let Error::Undecodable(reason) = error {
+            self.set_problem(now, address, reason);
+        }
+
+        // A stranger can name any number of entities that do not exist. An actor without code of the program keeps nothing
+        // for the next call, so such names need not displace other entities.
+        if activation.record().state.is_none() && !address.class().has_side_effects() {
+            activation.residence.set_stay(IdleStay::Brief);
+        }
     }
 
     /// Responds once all changes that the call has seen are committed.
@@ -376,129 +377,78 @@ impl ShardHost {
         &mut self,
         address: &EntityAddress,
         activation: &mut Activation,
-        reply: HeldReply,
+        reply: WaitingReply,
     ) {
         let is_early =
             reply.has_written && planted!(self.bug, crate::bug::EntityDefect::RepliesBeforeCommit);
-        match activation.last_changes() {
-            Some(changes) if !is_early => changes.replies.push(reply),
+        match activation.newest_effects() {
+            Some(effects) if !is_early => effects.replies.push(reply),
             _ => self.respond(address, reply.responder, Response::Done(reply.outcome)),
         }
     }
 
+    /// Adds the changes of a turn to the draft, and does the parts of the turn that are no rows.
     fn apply(
         &mut self,
+        now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
         changes: TurnChanges,
-        wall_ms: u64,
     ) {
-        self.quotas.reserve(address, changes.growth);
-        let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsFollowers);
-        let deletes = changes.outcome.actions.deletes;
-        if (changes.outcome.state.is_some() || deletes) && !forgets {
+        let wall_ms = self.wall_ms(now);
+        let is_final_deletion = changes.is_final_deletion();
+
+        // These bytes are settled when the commit or the activation ends.
+        self.quotas.reserve(address, changes.cost().growth);
+        if changes.changes_state()
+            && !planted!(self.bug, crate::bug::EntityDefect::ForgetsFollowers)
+        {
             self.followers.notify(address);
         }
 
-        for (topic, body) in changes.apply(address, activation, wall_ms) {
-            match activation.last_changes() {
-                Some(changes) => changes.publications.push((topic, body)),
+        let effects = changes.apply(address, &mut activation.draft, wall_ms);
+        // The turn's own message is removed by now, and nothing else changes the inbox during the turn of a message.
+        activation.remove_first_messages(effects.further_handled);
+        if is_final_deletion {
+            deletion::begin(address, activation, &self.keeper_notes, wall_ms);
+        }
+
+        for (topic, body) in effects.publications {
+            match activation.newest_effects() {
+                Some(waiting) => waiting.publications.push((topic, body)),
                 None => self.outputs.push_back(Output::Publish(topic, body)),
             }
         }
-        if deletes {
-            deletion::begin(address, activation, &self.keeper_notes, wall_ms);
+    }
+}
+
+fn cause_of<'a>(
+    address: &EntityAddress,
+    activation: &Activation,
+    source: &'a TurnSource,
+) -> TurnCause<'a> {
+    match source {
+        TurnSource::Call(call) if call.attempt.is_repair() => TurnCause::Repair,
+        TurnSource::Call(WaitingCall { attempt, .. }) => TurnCause::Call {
+            name: &attempt.message.name,
+            has_key: attempt.once.is_some(),
+            is_followed: attempt.follower.is_some(),
+        },
+        TurnSource::Background { work: EntityWork::Reminder { name, .. }, .. } => {
+            TurnCause::Reminder(name)
+        }
+        TurnSource::Background { .. } => {
+            TurnCause::Message { stored_len: first_message_len(address, activation).unwrap_or(0) }
         }
     }
+}
 
-    pub(super) fn send_commits(&mut self) {
-        while let Some((number, commit)) =
-            self.commits.poll_commit(&mut self.activations, &self.shards, &mut self.numbers)
-        {
-            self.outputs.push_back(Output::Commit(number, commit));
-        }
-    }
-
-    pub(super) fn finish_commit(
-        &mut self,
-        now: Instant,
-        number: u64,
-        result: Result<(), EntityStoreError>,
-    ) {
-        let Some(mut group) = self.commits.finish(now, number) else { return };
-        let was_shared = group.entities.len() > 1;
-        if result.is_err() {
-            group.entities.retain(|id| self.activations.current(id).is_some());
-        }
-
-        match result {
-            Ok(()) => self.release(now, &group.entities),
-            // A full store has written nothing, so the epochs stay valid.
-            Err(EntityStoreError::Full(_)) if was_shared => {
-                self.commits.retry_alone(group.entities);
-            }
-            Err(error @ EntityStoreError::Full(_)) => {
-                for id in &group.entities {
-                    if id.address.class().works_in_full_store() {
-                        // Turns of such kinds then add no data for a while, so that those which free some can commit.
-                        self.commits.note_full_store(now);
-                    }
-                    self.fail_commit(now, id, &error);
-                    self.refuse_activation(now, &id.address, &error.clone().into());
-                }
-            }
-            Err(error) => {
-                for id in &group.entities {
-                    self.fail_commit(now, id, &error);
-                }
-
-                // Either the write may still arrive, or another node has fenced this one. So memory may differ from the store.
-                // A shard with another epoch has already dropped all that it had read under this one.
-                for (shard, epoch) in &group.epochs {
-                    if self.shards.epoch(shard) == Some(*epoch) {
-                        self.shards.discard_epoch(shard);
-                        self.end_entities(now, shard, &error.to_string());
-                    }
-                }
-            }
-        }
-    }
-
-    /// Sends the replies, publications and notifications that have waited for a commit.
-    fn release(&mut self, now: Instant, entities: &[ActivationId]) {
-        let mut receivers = Vec::new();
-        for id in entities {
-            let address = &id.address;
-            self.change_current(now, id, |host, activation| {
-                let Some(changes) = activation.committing.take() else { return };
-                host.quotas.settle(address, changes.growth, true);
-                if let Some(pass) = &mut activation.upkeep {
-                    pass.note_commit();
-                }
-                deletion::note_commit(address, activation, &changes.receivers);
-                if !changes.background.is_empty() {
-                    host.clear_problem(address, activation);
-                }
-
-                for barrier in changes.barriers {
-                    host.outputs.push_back(Output::Respond(barrier, Response::Accepted));
-                }
-                for held in deletion::releasable(activation, changes.replies) {
-                    host.respond(address, held.responder, Response::Done(held.outcome));
-                }
-                for (topic, body) in changes.publications {
-                    host.outputs.push_back(Output::Publish(topic, body));
-                }
-                receivers.extend(changes.receivers);
-            });
-        }
-
-        receivers.sort_unstable();
-        receivers.dedup();
-        if !receivers.is_empty() {
-            self.outputs.push_back(Output::Notify(receivers));
-        }
-    }
+/// Returns the bytes that the first message takes of the quota of its receiver; `None` if another tenant has sent it.
+fn first_message_len(to: &EntityAddress, activation: &Activation) -> Option<usize> {
+    let first = activation.inbox.first()?;
+    let message = first.message.as_ref().ok()?;
+    let from = rows::parse_sender(&first.key)?;
+    (from.tenant() == to.tenant()).then(|| usage::of_message(&from, to, message.len()))
 }
 
 /// Returns true if another attempt of a call must get this result.
@@ -510,46 +460,46 @@ fn is_stored(attempt: &CallAttempt, result: &TurnResult) -> bool {
     if attempt.is_retry {
         return true;
     }
-    result.as_ref().is_ok_and(|changes| {
-        changes.has_rows || changes.outcome.state.is_some() || attempt.once.is_some()
-    })
+    result.as_ref().is_ok_and(|changes| changes.has_changes() || attempt.once.is_some())
 }
 
-/// Removes the replies that are no longer needed, and returns the space for a result that is stored.
-fn needed_space(
+/// Writes the journal of a turn, and moves replies out of the record, until the next commit can take the turn.
+fn make_space(
+    address: &EntityAddress,
     activation: &mut Activation,
-    source: &mut TurnSource,
-    result: &TurnResult,
+    turn: &mut EndedTurn,
     wall_ms: u64,
-) -> Option<NeededSpace> {
-    let changes = result.as_ref().ok();
-    let mut needed = NeededSpace {
-        record_len: changes
-            .map_or_else(|| activation.record().data_len(), |changes| changes.data_len)
-            + changes.map_or_else(
-                || activation.record().keepers_excess_len([]),
-                |changes| changes.keepers_len,
-            ),
-        messages_len: changes.map_or(0, |changes| changes.messages_len),
-        client: None,
-    };
+) -> Step {
+    if let Ok(changes) = &mut turn.result
+        && changes.write_journal(address, &mut activation.draft) == JournalProgress::NeedsCommit
+    {
+        return Step::Wait(Awaited::Commit);
+    }
 
-    match source {
-        TurnSource::Call(WaitingCall { attempt, stored, .. }) if is_stored(attempt, result) => {
-            activation.acknowledge(attempt);
+    let mut needed = match &turn.result {
+        Ok(changes) => NeededSpace::of_turn(changes.cost()),
+        Err(_) => NeededSpace::of_record(activation.record()),
+    };
+    let has_rows = turn.result.as_ref().is_ok_and(|changes| changes.cost().has_rows);
+    match &mut turn.source {
+        TurnSource::Call(WaitingCall { attempt, stored, .. })
+            if is_stored(attempt, &turn.result) =>
+        {
+            activation.draft.acknowledge(attempt);
             // The caller's replies that were read from their rows return to the record with the new outcome.
             if let Some(rows) = stored {
                 rows.acknowledge(attempt);
                 rows.prune(wall_ms);
                 needed.record_len += rows.replies_len();
             }
-            needed.record_len += stored_len(attempt, &reply_of(result));
+            needed.record_len += stored_len(attempt, &reply_of(&turn.result));
             needed.client = Some(attempt.id.client);
         }
-        _ if changes.is_some_and(|changes| changes.has_rows) => {}
-        _ => return None,
+        _ if has_rows => {}
+        // The turn stores nothing.
+        _ => return Step::Done,
     }
 
-    activation.prune_replies(wall_ms);
-    Some(needed)
+    activation.draft.prune_replies(wall_ms);
+    activation.reply_mover(address).make_space(needed)
 }

@@ -39,10 +39,17 @@ pub(super) enum QuotaLimit {
     Reserve,
 }
 
+/// Knowledge of the host about a change whose reservation ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CommitFate {
+    Stored,
+    Unknown,
+}
+
 #[derive(Debug)]
 pub(super) struct TenantQuotas {
-    /// Quota of each tenant in bytes, or 0.
-    quota: i64,
+    /// Quota of each tenant in bytes; `None` if tenants have no limit.
+    quota: Option<i64>,
     tenants: BTreeMap<String, TenantUsage>,
     requests: VecDeque<String>,
 }
@@ -75,12 +82,14 @@ struct RunningMeasurement {
 impl TenantQuotas {
     pub(super) fn new(quota_kib: u64) -> Self {
         let quota = i64::try_from(quota_kib.saturating_mul(1_024)).unwrap_or(i64::MAX);
+        // In the configuration, a quota of 0 means none.
+        let quota = (quota > 0).then_some(quota);
         Self { quota, tenants: BTreeMap::new(), requests: VecDeque::new() }
     }
 
     /// Returns true if the tenant of an entity has a quota.
     pub(super) fn applies_to(&self, address: &EntityAddress) -> bool {
-        self.quota > 0 && !address.tenant().is_empty()
+        self.quota.is_some() && !address.tenant().is_empty()
     }
 
     /// Checks whether the tenant of an entity may grow. If that is pending, a measurement has been requested.
@@ -91,8 +100,9 @@ impl TenantQuotas {
         growth: i64,
         limit: QuotaLimit,
     ) -> Poll<Result<(), Error>> {
-        let quota = self.quota;
         let tenant = address.tenant();
+        let Some(quota) = self.quota else { return Poll::Ready(Ok(())) };
+        // A change that does not grow needs no check, and neither does an entity without a tenant.
         let Some(usage) = self.usage(address, growth.max(0)) else { return Poll::Ready(Ok(())) };
 
         let added = usage.committed + usage.uncommitted + growth;
@@ -145,13 +155,20 @@ impl TenantQuotas {
     }
 
     /// Counts a reserved change as ended. Without a known commit, growth counts and shrinking does not.
-    pub(super) fn settle(&mut self, address: &EntityAddress, growth: i64, is_committed: bool) {
+    pub(super) fn settle(&mut self, address: &EntityAddress, growth: i64, fate: CommitFate) {
         if let Some(usage) = self.usage(address, growth) {
             usage.uncommitted -= growth;
             // The measurement in flight may see the same change.
-            let is_exact = is_committed && usage.measuring.is_none();
+            let is_exact = fate == CommitFate::Stored && usage.measuring.is_none();
             usage.committed += if is_exact { growth } else { growth.max(0) };
         }
+    }
+
+    /// Returns true if the end of a measurement runs the step of an entity.
+    #[cfg(any(test, feature = "harness"))]
+    pub(super) fn will_wake(&self, address: &EntityAddress) -> bool {
+        let usage = self.tenants.get(address.tenant());
+        usage.is_some_and(|usage| usage.measuring.is_some() && usage.waiting.contains(address))
     }
 
     /// Returns a tenant that has to be measured.
@@ -166,9 +183,12 @@ impl TenantQuotas {
         tenant: &str,
         result: Result<TenantMeasurement, EntityStoreError>,
     ) -> BTreeSet<EntityAddress> {
-        let Some(usage) = self.tenants.get_mut(tenant) else { return BTreeSet::new() };
-        let RunningMeasurement { began, included } =
-            usage.measuring.take().unwrap_or(RunningMeasurement { began: now, included: 0 });
+        let usage = self.tenants.entry(tenant.to_owned()).or_default();
+        let Some(RunningMeasurement { began, included }) = usage.measuring.take() else {
+            debug_assert!(false, "the tenant {tenant:?} was measured without a request");
+            return BTreeSet::new();
+        };
+
         let took = if result.is_ok() { now - began } else { Duration::ZERO };
         let fresh_until = now + FRESH_MIN.max(took * FRESH_RATIO);
         usage.measured = Some(LastMeasurement { result, fresh_until });

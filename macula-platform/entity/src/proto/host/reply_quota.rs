@@ -10,10 +10,9 @@
 use std::task::{Poll, ready};
 use std::time::Instant;
 
-use super::activation::{Activation, WaitingCall};
+use super::calls::WaitingCall;
 use super::quota::{QuotaLimit, TenantQuotas};
-use super::turn_changes::{TurnResult, reply_of};
-use crate::address::EntityAddress;
+use super::runner::{TurnResult, reply_of};
 use crate::error::Error;
 use crate::rows::record::replies::{discarded_outcome, keyed_len, outcome_len};
 use crate::rows::record::{ENTRY_OVERHEAD, EntityRecord};
@@ -47,7 +46,7 @@ pub(super) fn charge(
     }
 
     let outcome = reply_of(result);
-    let data_growth = result.as_ref().map_or(0, |changes| changes.growth);
+    let data_growth = result.as_ref().map_or(0, |changes| changes.cost().growth);
     let keyed_growth = match (&call.attempt.once, &outcome) {
         (Some(key), Ok(reply)) => {
             signed(keyed_len(key, &call.attempt.message.name, reply) + usage::of_keys(address.id()))
@@ -69,8 +68,8 @@ pub(super) fn charge(
     };
     let shortest = if discarded.growth < whole.growth { discarded } else { whole };
     let growth = data_growth + shortest.growth;
-    let is_deletion = result.as_ref().is_ok_and(|changes| changes.is_deletion);
-    if is_deletion && growth <= DELETION_GROWTH_MAX {
+    let removes_entity = result.as_ref().is_ok_and(|changes| changes.cost().removes_entity);
+    if removes_entity && growth <= DELETION_GROWTH_MAX {
         return Poll::Ready(Ok(shortest));
     }
 
@@ -78,43 +77,6 @@ pub(super) fn charge(
     let adds_data = data_growth > 0 || (data_growth == 0 && keyed_growth > 0);
     let limit = if adds_data { QuotaLimit::Quota } else { QuotaLimit::Reserve };
     quotas.check(now, address, growth, limit).map_ok(|()| shortest)
-}
-
-/// Counts the outcome of a call. A volatile entity writes it only with a later commit, which no quota may refuse.
-pub(super) fn reserve(
-    quotas: &mut TenantQuotas,
-    address: &EntityAddress,
-    activation: &mut Activation,
-    charge: ReplyCharge,
-    is_written: bool,
-) {
-    if is_written {
-        quotas.reserve(address, charge.growth);
-        activation.pending.growth += charge.growth;
-    } else {
-        // Without a write, the replies in the store are not freed.
-        let growth = charge.growth.max(-activation.unwritten_growth);
-        quotas.reserve(address, growth);
-        activation.unwritten_growth += growth;
-    }
-}
-
-/// Frees the quota of the replies that have expired before they were written.
-pub(super) fn expire_unwritten(
-    quotas: &mut TenantQuotas,
-    address: &EntityAddress,
-    activation: &mut Activation,
-    wall_ms: u64,
-) {
-    if activation.unwritten_growth == 0 || activation.pending.has_record() {
-        return;
-    }
-
-    activation.prune_replies(wall_ms);
-    let valid = signed(usage::of_replies(address.id(), activation.record()));
-    let expired = (activation.unwritten_growth - valid).max(0);
-    quotas.reserve(address, -expired);
-    activation.unwritten_growth -= expired;
 }
 
 /// Returns the bytes by which the session of a call's client changes, without the call's own outcome.

@@ -11,10 +11,18 @@ pub(super) struct OwnedShards {
     owned: BTreeMap<ShardId, OwnedShard>,
     /// False if no shard needs an epoch, which saves a search in each step.
     needs_epochs: bool,
-    /// True while a request is in flight, and during the delay after one that has failed.
-    is_acquiring: bool,
+    request: EpochRequest,
     /// Closed shards of which the placement has not been told.
     closed: VecDeque<ShardId>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum EpochRequest {
+    #[default]
+    None,
+    InFlight,
+    /// The last request has failed, and the next one waits for a timer.
+    Delayed,
 }
 
 #[derive(Debug)]
@@ -95,11 +103,12 @@ impl OwnedShards {
         self.needs_epochs = true;
     }
 
-    /// Stops new work in a shard. Returns false if the host does not have it.
-    pub(super) fn begin_closing(&mut self, shard: &ShardId) -> bool {
-        let Some(owned) = self.owned.get_mut(shard) else { return false };
-        owned.is_closing = true;
-        true
+    /// Stops new work in a shard that the host has.
+    pub(super) fn begin_closing(&mut self, shard: &ShardId) {
+        debug_assert!(self.contains(shard), "{shard:?} closes, and is not owned");
+        if let Some(owned) = self.owned.get_mut(shard) {
+            owned.is_closing = true;
+        }
     }
 
     /// Removes a shard that has no entities in memory.
@@ -123,7 +132,7 @@ impl OwnedShards {
 
     /// Returns the fences of the next request for an epoch.
     pub(super) fn poll_request(&mut self) -> Option<Vec<String>> {
-        if !self.needs_epochs || self.is_acquiring {
+        if !self.needs_epochs || self.request != EpochRequest::None {
             return None;
         }
 
@@ -138,13 +147,13 @@ impl OwnedShards {
         if fences.is_empty() {
             return None;
         }
-        self.is_acquiring = true;
+        self.request = EpochRequest::InFlight;
         Some(fences)
     }
 
     /// Gives an epoch to the shards of the request in flight, and returns them.
     pub(super) fn finish_request(&mut self, epoch: u64) -> Vec<ShardId> {
-        self.is_acquiring = false;
+        self.request = EpochRequest::None;
 
         let mut shards = Vec::new();
         for (shard, owned) in self.with_epoch(ShardEpoch::Requested) {
@@ -160,14 +169,35 @@ impl OwnedShards {
             owned.epoch = ShardEpoch::Needed;
         }
         self.needs_epochs = true;
+        self.request = EpochRequest::Delayed;
+    }
+
+    /// Returns the state of the request that gives a shard its epoch; `None` if no request is going to name the shard.
+    #[cfg(any(test, feature = "harness"))]
+    pub(super) fn request_for(&self, shard: &ShardId) -> Option<EpochRequest> {
+        let is_named = match self.owned.get(shard)?.epoch {
+            ShardEpoch::Needed => self.needs_epochs,
+            ShardEpoch::Requested => self.request == EpochRequest::InFlight,
+            ShardEpoch::Is(_) => false,
+        };
+        is_named.then_some(self.request)
     }
 
     pub(super) const fn allow_request(&mut self) {
-        self.is_acquiring = false;
+        self.request = EpochRequest::None;
     }
 
-    pub(super) fn scan_mut(&mut self, shard: &ShardId) -> Option<&mut DueScan> {
-        self.owned.get_mut(shard).map(|owned| &mut owned.scan)
+    /// Returns the epoch and the scan of a shard that starts new work.
+    pub(super) fn open_scan(&mut self, shard: &ShardId) -> Option<(u64, &mut DueScan)> {
+        let epoch = self.open_epoch(shard)?;
+        Some((epoch, &mut self.owned.get_mut(shard)?.scan))
+    }
+
+    pub(super) fn set_scan(&mut self, shard: &ShardId, scan: DueScan) {
+        debug_assert!(self.contains(shard), "{shard:?} is scanned, and is not owned");
+        if let Some(owned) = self.owned.get_mut(shard) {
+            owned.scan = scan;
+        }
     }
 
     /// Makes each shard read its whole index of due times.

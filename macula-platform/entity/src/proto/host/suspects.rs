@@ -16,23 +16,36 @@ pub(super) struct CrashSuspects {
     waiting: BTreeMap<EntityAddress, usize>,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SuspectAdmission {
+    Admitted,
+    /// The turn waits until [`CrashSuspects::pop`] returns its entity.
+    Queued,
+}
+
 impl CrashSuspects {
-    /// Returns true if a turn with this number of crashes may start. Otherwise its entity waits.
-    pub(super) fn admit(&mut self, address: &EntityAddress, crashes: u32) -> bool {
+    /// Decides whether a turn with this number of crashes may start.
+    pub(super) fn admit(&mut self, address: &EntityAddress, crashes: u32) -> SuspectAdmission {
         let share = match crashes {
-            0 => return true,
+            0 => return SuspectAdmission::Admitted,
             crashes if crashes < CRASHES_MAX - 1 => 1,
             _ => SUSPECTS_MAX,
         };
 
         self.release(address);
-        let fits = share <= self.free();
-        if fits {
+        if share <= self.free() {
             self.running.insert(address.clone(), share);
+            SuspectAdmission::Admitted
         } else {
             self.waiting.insert(address.clone(), share);
+            SuspectAdmission::Queued
         }
-        fits
+    }
+
+    /// Returns true if an entity waits, and a turn runs whose end lets it go on.
+    #[cfg(any(test, feature = "harness"))]
+    pub(super) fn will_wake(&self, address: &EntityAddress) -> bool {
+        self.waiting.contains_key(address) && !self.running.is_empty()
     }
 
     pub(super) fn release(&mut self, address: &EntityAddress) {
@@ -42,7 +55,10 @@ impl CrashSuspects {
     /// Returns an entity whose wait is over.
     pub(super) fn pop(&mut self) -> Option<EntityAddress> {
         let free = self.free();
-        let first = self.waiting.first_entry().filter(|first| *first.get() <= free)?;
+        let first = self.waiting.first_entry()?;
+        if *first.get() > free {
+            return None;
+        }
         let (address, _share) = first.remove_entry();
         Some(address)
     }

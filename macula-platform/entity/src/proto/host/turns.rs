@@ -1,554 +1,289 @@
-//! Next step of an entity: a read, a turn, or its end.
+//! Choice and start of the next turn of an entity that is read and has no turn.
 //!
-//! Messages, reminders and the expiry follow their times, and alternate with calls. A message or a reminder starts only on a
-//! committed record, because no caller holds back its effects. The repair of an operator comes before all waiting work,
-//! and needs no actor.
+//! The work of an entity has this order:
+//!
+//! 1. Its expiry and the steps of a deletion, which need no handler.
+//! 2. The repair of an operator, which needs no actor, and may be what all other work waits for.
+//! 3. Messages and reminders in the order of their times, alternating with calls.
+//!
+//! A message or a reminder starts only on a committed record, because no caller holds back its effects.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use macula_core::clock::deadline_after;
-
-use super::activation::{
-    Activation, ActorPhase, CurrentTurn, HeldReply, LoadPhase, TurnSource, WaitingCall,
-};
+use super::ShardHost;
+use super::activation::{Activation, DueWork};
+use super::awaited::{Awaited, Step};
+use super::calls::WaitingCall;
+use super::deletion::{self, DeletionStep};
+use super::entity_commits::WaitingReply;
 use super::messages::{ActivationId, Output, RangePurpose};
-use super::{ShardHost, Timer, deletion, overflow, reply_quota};
+use super::reply_rows::ReplyLookup;
+use super::runner::{ActorPhase, TurnSource, WorkOrder};
+use super::suspects::SuspectAdmission;
 use crate::address::EntityAddress;
-use crate::error::{EntityStoreError, Error};
-use crate::limits::{BATCHED_INBOX_ROWS, PAGE_ROWS};
+use crate::error::Error;
+use crate::rows;
 use crate::rows::own::OwnRows;
+use crate::rows::record::EXPIRED_LEN_MAX;
 use crate::rows::record::failures::EntityWork;
-use crate::rows::record::{EXPIRED_LEN_MAX, encode, is_ahead};
-use crate::rows::upkeep::{SMALL_COMMIT_ROWS, UpkeepPass, UpkeepTask};
-use crate::rows::{self, reference};
-use crate::store::RowPage;
-use crate::turn::{CommitBarrier, EntityTurn, InboxOrigin, TurnOutcome};
-use crate::wire::repair::{DROPS_MAX, EntityRepair};
+use crate::turn::{CommitBarrier, EntityTurn, InboxOrigin};
 use crate::wire::{EntityMessage, Response};
 
 /// Age from which a message may belong to a commit that its sender has given up. A database can show such a commit before its
 /// standby has it. A later commit confirms all earlier ones, so the message waits for one.
 const UNCONFIRMED_AGE_MS: u64 = 3_000;
 
+/// Result of the checks before the turn of a call whose request may have ended an earlier host.
+enum CrashCheck {
+    Passed,
+    Wait(Awaited),
+    /// The request backs off, or is set aside.
+    Refused(Error),
+}
+
 impl ShardHost {
-    /// Runs the next steps of an entity.
-    pub(super) fn advance(&mut self, now: Instant, address: &EntityAddress) {
-        self.change(now, address, |_, _| {});
-    }
-
-    /// Changes an entity, and then runs its next steps.
-    pub(super) fn change(
-        &mut self,
-        now: Instant,
-        address: &EntityAddress,
-        change: impl FnOnce(&mut Self, &mut Activation),
-    ) {
-        self.change_numbered(now, address, None, change);
-    }
-
-    fn change_numbered(
-        &mut self,
-        now: Instant,
-        address: &EntityAddress,
-        number: Option<u64>,
-        change: impl FnOnce(&mut Self, &mut Activation),
-    ) {
-        // The entity leaves the table for its step, so that both the host and the entity can be changed.
-        let Some((slot, mut activation)) = self.activations.lend(address, number) else { return };
-        change(self, &mut activation);
-        let end = self.step(now, address, &mut activation);
-        if activation.pending.has_record() {
-            activation.record_mut().plan_cleanup(self.wall_ms(now));
-        }
-        if !activation.pending.is_empty() && activation.committing.is_none() {
-            self.commits.enqueue(address, &mut activation);
-        }
-
-        #[cfg(any(test, feature = "harness"))]
-        self.check_entity(address, &activation);
-        self.activations.put(slot, activation);
-        if let Some(reason) = end {
-            self.end_activation(now, address, reason, None);
-        }
-    }
-
-    /// As [`change`](Self::change), unless the activation has ended.
-    pub(super) fn change_current(
+    /// Starts the next turn, or does one piece of work that needs none.
+    pub(super) fn start_turn(
         &mut self,
         now: Instant,
         id: &ActivationId,
-        change: impl FnOnce(&mut Self, &mut Activation),
-    ) {
-        self.change_numbered(now, &id.address, Some(id.number), change);
-    }
-
-    /// Does all that an entity can do now. Returns the reason if the entity has to leave memory.
-    fn step(
-        &mut self,
-        now: Instant,
-        address: &EntityAddress,
         activation: &mut Activation,
-    ) -> Option<&'static str> {
-        self.finish_turn(now, address, activation);
-
-        // In a shard that closes, only the running turn and the commits finish. Waiting calls go to the next owner.
-        if !self.shards.is_open(address.shard()) {
-            for call in std::mem::take(&mut activation.calls) {
-                self.respond(address, call.responder, Response::NotOwner);
-            }
-            self.cancel_all_starts(address, activation);
-            return (!activation.has_unfinished_work()).then_some("the shard moves");
+    ) -> Step {
+        if !activation.draft.pending().has_capacity() {
+            return Step::Wait(Awaited::Commit);
         }
-
-        self.expire_calls(now, address, activation);
-        let id = ActivationId { address: address.clone(), number: activation.number };
         let wall_ms = self.wall_ms(now);
-        if activation.load == LoadPhase::Done {
-            self.advance_upkeep(now, wall_ms, &id, activation);
-            while activation.running.is_none()
-                && activation.pending.has_capacity()
-                && self.start_turn(now, wall_ms, &id, activation)
-            {}
-            self.cancel_call_starts(address, activation);
 
-            // A kind with own rows bounds its record itself, and no program could make that record smaller.
-            if !activation.class.has_own_rows() {
-                self.large_states.observe(address, activation.record().data_len());
-            }
-        }
-        self.read(now, wall_ms, &id, activation);
-
-        self.schedule(now, wall_ms, address, activation)
-    }
-
-    /// Continues the work on an entity's rows that its record asks for.
-    fn advance_upkeep(
-        &mut self,
-        now: Instant,
-        wall_ms: u64,
-        id: &ActivationId,
-        activation: &mut Activation,
-    ) {
-        let urgent = UpkeepTask::urgent(activation.record());
-        // The running turn is still writing its journal.
-        if urgent.is_some() && activation.running.is_some() {
-            return;
-        }
-        // Any other pass begins again later. A read in flight has to end first, or the new pass would get its page.
-        activation
-            .upkeep
-            .take_if(|pass| !pass.is_reading() && urgent.is_some_and(|task| task != pass.task));
-
-        let mut last = None;
-        loop {
-            let mut pass = match activation.upkeep.take() {
-                Some(running) => running,
-                None => {
-                    let Some(task) = UpkeepTask::next(activation.record(), last, wall_ms) else {
-                        return;
-                    };
-                    let commits = activation.uncommitted().filter(|changes| !changes.is_empty());
-                    Box::new(UpkeepPass::new(task, &id.address, commits.count()))
-                }
-            };
-
-            if self.problems.has_refused_upkeep(&id.address) {
-                pass.rows_max = SMALL_COMMIT_ROWS;
-            }
-            while activation.pending.has_spare_row()
-                && activation.pending.upkeep_rows < pass.rows_max
-                && let Some((key, value)) = pass.poll_write()
-            {
-                activation.reply_rows.note_write(&key, value.as_ref());
-                activation.pending.set_row(key, value);
-                activation.pending.upkeep_rows += 1;
-                activation.pending.frees_rows = true;
-            }
-            if self.takes_wide_commits && !activation.pending.has_record() {
-                let commit = &activation.pending.rows;
-                let writes = pass.poll_wide_writes(&id.address, activation.record(), commit);
-                activation.pending.upkeep_rows += writes.len();
-                activation.pending.frees_rows |= !writes.is_empty();
-                activation.pending.rows.extend(writes);
-            }
-
-            if !pass.is_done() {
-                if let Some(keys) = pass.poll_read(now, activation.uncommitted_rows()) {
-                    self.outputs
-                        .push_back(Output::range(RangePurpose::Upkeep(id.clone(), keys), None));
-                }
-                activation.upkeep = Some(pass);
-                return;
-            }
-            pass.task.finish(activation.record_mut(), wall_ms);
-            last = Some(pass.task);
-        }
-    }
-
-    /// Counts an entity as busy or idle, and sets its timer. Returns the reason if the entity has to leave memory.
-    fn schedule(
-        &mut self,
-        now: Instant,
-        wall_ms: u64,
-        address: &EntityAddress,
-        activation: &mut Activation,
-    ) -> Option<&'static str> {
-        // A reminder that was set in the future means that a clock was set back, or that the host's sample of it is old. The
-        // next sample decides whether the reminder is corrected, so the entity stays in memory until then.
-        let awaits_clock =
-            activation.record().last_set_ms().is_some_and(|at| is_ahead(at, wall_ms));
-        if awaits_clock {
-            self.clock.add_waiting(address);
-        }
-
-        // An actor that keeps failing to start does not keep its entity in memory.
-        let is_starting =
-            activation.actor == ActorPhase::Awaited && self.problems.reason(address).is_none();
-        let is_busy = activation.load != LoadPhase::Done
-            || is_starting
-            || awaits_clock
-            || activation.inbox.is_reading()
-            || activation.upkeep.is_some()
-            || activation.has_unfinished_work()
-            || !activation.calls.is_empty();
-        if is_busy {
-            self.occupancy.set_busy(address, &mut activation.occupancy);
-        } else {
-            self.occupancy.set_idle(address, &mut activation.occupancy, &mut self.numbers);
-        }
-        // A woken entity counts against the limits of the wake queue. This step releases both limits if the entity is idle,
-        // and one of them at `wake_at` otherwise.
-        let wake_at = self.wakes.follow(now, address, activation, is_busy);
-
-        let leaves_at =
-            deadline_after(activation.last_used, self.kinds.options(address.kind()).idle);
-        if !is_busy {
-            // Most calls find the entity idle, and so need no allocation.
-            activation.calls.shrink_to(1);
-            let is_unused = leaves_at <= now || activation.leaves_at_once;
-            // Each scan would wake an entity again whose work backs off.
-            if is_unused && !activation.has_due_work(wall_ms) {
-                return Some("the entity has left memory");
-            }
-        }
-
-        let times = self.due_times(now, activation).chain(wake_at).chain([leaves_at]);
-        let next = times.filter(|at| *at > now).min();
-        // A timer that fires too early does no harm, and is cheaper than moving it for each request.
-        let has_fired = activation.timer_at <= now;
-        if let Some(at) = next
-            && (has_fired || at < activation.timer_at)
-        {
-            activation.timer_at = at;
-            self.timers.set(Timer::Entity(address.clone()), at);
-        }
-        None
-    }
-
-    /// Returns the times at which an entity gets work.
-    fn due_times<'a>(
-        &'a self,
-        now: Instant,
-        activation: &'a Activation,
-    ) -> impl Iterator<Item = Instant> + 'a {
-        let retries = activation.record().failures.failed().map(|(_, failure)| failure.retry_ms);
-        let dues = activation.record().due_times_ms().chain(retries);
-        dues.map(move |due| self.instant_of(now, due))
-            .chain(activation.inbox.retry_at())
-            .chain(activation.paused_until)
-            .chain(activation.upkeep.as_ref().and_then(|pass| pass.retry_at()))
-            .chain(activation.calls.front().map(|call| call.deadline))
-            .chain(activation.parked.iter().map(|parked| parked.until))
-    }
-
-    /// Responds to the calls at the front of the queues whose time limit has passed.
-    fn expire_calls(&mut self, now: Instant, address: &EntityAddress, activation: &mut Activation) {
-        while let Some(index) = activation.parked.iter().position(|parked| parked.until <= now)
-            && let Some(parked) = activation.parked.remove(index)
-        {
-            self.unpark(address, activation, parked);
-        }
-
-        while let Some(call) = activation.calls.pop_front_if(|call| call.deadline <= now) {
-            let is_read =
-                activation.load == LoadPhase::Done && activation.inbox.retry_at().is_none();
-            let reason = match (self.problems.reason(address), &self.store_error) {
-                (Some(problem), _) if is_read => format!("{address} fails: {problem}"),
-                _ if activation.record().rows.journal.is_some() => {
-                    format!("{address} is still storing the entries of a large request")
-                }
-                _ if is_read => format!("{address} was busy with earlier requests"),
-                (_, Some(error)) => format!("the owner of {address} cannot use the store: {error}"),
-                (_, None) => format!(
-                    "the owner of {address} cannot reach the store: see `macula status` there"
-                ),
-            };
-            self.respond(address, call.responder, Response::Refused(Error::Unavailable(reason)));
-        }
-    }
-
-    /// Reads the record and the inbox, as far as that is necessary and the shard has an epoch.
-    fn read(&mut self, now: Instant, wall_ms: u64, id: &ActivationId, activation: &mut Activation) {
-        // A reminder or the expiry waits for earlier messages, whose notification may be late or lost.
-        let inbox = &activation.inbox;
-        let awaits_inbox = |at_ms| at_ms <= wall_ms && inbox.may_have_message_before(at_ms);
-        let needs_inbox =
-            inbox.has_unread() || activation.record().deadlines_ms().any(awaits_inbox);
-        let needs_record = activation.load == LoadPhase::NotRequested;
-        if !(needs_record || needs_inbox) || self.shards.open_epoch(id.address.shard()).is_none() {
-            return;
-        }
-
-        if needs_record {
-            activation.load = LoadPhase::Requested;
-            self.outputs.push_back(Output::Load(id.clone()));
-            // The actor starts during the read.
-            if !activation.calls.is_empty() {
-                self.ensure_actor(id, activation);
-            }
-        }
-
-        // Before a removal is committed, a read could return the handled message again.
-        if needs_inbox
-            && !activation.has_uncommitted_removal()
-            && activation.inbox.start_read(now, wall_ms)
-        {
-            let rows_max =
-                if activation.class.batches_messages() { BATCHED_INBOX_ROWS } else { PAGE_ROWS };
-            let inbox = RangePurpose::Inbox(id.clone());
-            self.outputs.push_back(Output::range_of(rows_max, inbox, None));
-        }
-    }
-
-    pub(super) fn on_range(
-        &mut self,
-        now: Instant,
-        purpose: RangePurpose,
-        result: Result<RowPage, EntityStoreError>,
-    ) {
-        match purpose {
-            RangePurpose::Inbox(id) => {
-                self.change_current(now, &id, |host, activation| match result {
-                    Ok(page) => {
-                        activation.inbox.finish_read(page, host.wall_ms(now));
-                        activation.prune_message_failures();
-                    }
-                    Err(error) => {
-                        activation.inbox.fail_read(now);
-                        host.store_error = Some(error);
-                    }
-                });
-            }
-            RangePurpose::Reply(id, _) => self.change_current(now, &id, |host, activation| {
-                // The unread row may have the outcome of the next call, so that call must not run.
-                if let Err(error) = &result
-                    && let Some(call) = activation.calls.pop_front()
-                {
-                    let retry = Response::Retry { reason: error.to_string(), may_have_run: false };
-                    host.respond(&id.address, call.responder, retry);
-                }
-                activation.reply_rows.finish_read(result.ok());
-            }),
-            RangePurpose::Upkeep(id, _) => self.change_current(now, &id, |host, activation| {
-                let Some(pass) = &mut activation.upkeep else { return };
-                let Ok(page) = result else { return pass.fail_read(now) };
-                if let Err(error) = pass.finish_read(&id.address, page) {
-                    pass.fail_read(now);
-                    let reason =
-                        format!("its journal is damaged, so restore or delete it: {error}");
-                    host.set_problem(now, &id.address, reason);
-                }
-            }),
-            // A failed read ends the sweep as an empty page does. Sweeps are periodic, so the next one finds the messages.
-            RangePurpose::Inboxes(kind) => self.on_inboxes(now, kind, &result.unwrap_or_default()),
-            RangePurpose::Dues { shard, epoch } => self.on_dues(now, shard, epoch, result.ok()),
-        }
-    }
-
-    /// Starts the next turn, or settles a request without one. Returns false if nothing could be done.
-    fn start_turn(
-        &mut self,
-        now: Instant,
-        wall_ms: u64,
-        id: &ActivationId,
-        activation: &mut Activation,
-    ) -> bool {
         // A host whose clock was behind may have moved reminders to earlier times. That is undone before work is chosen,
         // because those reminders would run too early.
-        activation.change_reminders(|record| self.clock.restore(record, wall_ms));
-        self.remove_expired(now, &id.address, activation, wall_ms);
+        activation.draft.change_reminders(|record| self.clock.restore(record, wall_ms));
+        self.remove_expired(now, &id.address, activation);
 
-        if deletion::step(&id.address, activation, wall_ms) {
-            return true;
+        match deletion::step(&id.address, activation, wall_ms) {
+            DeletionStep::Done => return Step::Done,
+            DeletionStep::Closed(awaited) => return Step::Wait(awaited),
+            DeletionStep::Open => {}
         }
-        if activation.record().is_closed() {
-            return false;
-        }
-
-        if activation.calls.front().is_some_and(|call| call.attempt.is_repair()) {
+        if activation.calls.first().is_some_and(|call| call.attempt.is_repair()) {
             return self.start_call(now, id, activation);
         }
-
         if activation.record().rows.blocks_turns() {
-            return false;
+            return Step::Wait(Awaited::Upkeep);
         }
-
-        activation.paused_until.take_if(|until| *until <= now);
-        let is_paused = activation.paused_until.is_some();
-        let next = if is_paused { None } else { activation.next_background(wall_ms) };
-        // An expiry that waits for earlier work would delete the changes of all later work.
-        let expiry_ms = activation.record().expires_ms.filter(|at_ms| *at_ms <= wall_ms);
-        let next = next.filter(|(due_ms, _)| expiry_ms.is_none_or(|at_ms| *due_ms <= at_ms));
-        let has_calls = !activation.calls.is_empty() && expiry_ms.is_none();
-
-        // Calls also use the time in which the last message or reminder is committed.
-        let prefers_calls = activation.prefers_calls
-            || activation.inbox.retry_at().is_some()
-            || activation.uncommitted().any(|changes| !changes.background.is_empty());
-        let is_call_first = has_calls && prefers_calls;
-        if !is_call_first && let Some((due_ms, work)) = next {
-            if !self.ensure_actor(id, activation)
-                || activation.inbox.may_have_message_before(due_ms)
-            {
-                return false;
-            }
-            // Only a limited number of turns with an earlier crash run at once. If this one has to wait, `start_wakes` runs
-            // this step again.
-            if self.suspects.admit(&id.address, activation.record().failures.crashes(&work)) {
-                return self.start_background(now, &id.address, activation, work, due_ms);
-            }
-        }
-
-        has_calls && self.ensure_actor(id, activation) && self.start_call(now, id, activation)
+        self.start_handler(now, id, activation)
     }
 
-    /// Returns true if the actor runs, and requests it if necessary.
-    fn ensure_actor(&mut self, id: &ActivationId, activation: &mut Activation) -> bool {
-        if activation.actor == ActorPhase::NotRequested {
-            activation.actor = ActorPhase::Awaited;
+    /// Chooses between the first call and the oldest message or reminder, and starts its handler.
+    fn start_handler(
+        &mut self,
+        now: Instant,
+        id: &ActivationId,
+        activation: &mut Activation,
+    ) -> Step {
+        let wall_ms = self.wall_ms(now);
+
+        // An expiry that is due waits for earlier work. Later work waits for the expiry, which would delete its changes.
+        let is_expiring = activation.record().expires_ms.is_some_and(|at_ms| at_ms <= wall_ms);
+        let has_call = !is_expiring && activation.calls.first().is_some();
+
+        let mut awaited = None;
+        let is_call_first = has_call && prefers_calls(activation);
+        if !is_call_first && let Some(due) = next_background(now, wall_ms, activation) {
+            match self.start_background(now, id, activation, due) {
+                // That wait may be long, and does not concern the calls.
+                Step::Wait(Awaited::Suspects) => awaited = Some(Awaited::Suspects),
+                step => return step,
+            }
+        }
+        if !has_call {
+            return Step::Wait(
+                awaited.unwrap_or_else(|| awaited_without_turn(wall_ms, activation)),
+            );
+        }
+
+        if self.request_actor(id, activation) != ActorPhase::Running {
+            return Step::Wait(Awaited::Actor);
+        }
+        self.start_call(now, id, activation)
+    }
+
+    /// Asks for the actor of an entity that has none, and returns its phase.
+    pub(super) fn request_actor(
+        &mut self,
+        id: &ActivationId,
+        activation: &mut Activation,
+    ) -> ActorPhase {
+        if activation.runner.actor() == ActorPhase::NotRequested {
+            activation.runner.set_actor(ActorPhase::Starting);
             self.outputs.push_back(Output::StartActor(id.clone()));
         }
-        activation.actor == ActorPhase::Running
+        activation.runner.actor()
     }
 
-    /// Starts the turn of a message or a reminder. Returns false if that has to wait for a commit.
+    /// Starts the turn of a message or a reminder.
     fn start_background(
         &mut self,
         now: Instant,
-        address: &EntityAddress,
+        id: &ActivationId,
         activation: &mut Activation,
-        work: EntityWork,
-        due_ms: u64,
-    ) -> bool {
-        if activation.class.has_side_effects() {
-            // Work from before the takeover may have ended the last owner.
-            let is_inherited = self.shards.was_opened_after(address.shard(), due_ms);
-            let is_unconfirmed = !self.is_embedded
-                && matches!(work, EntityWork::Message(_))
-                && due_ms + UNCONFIRMED_AGE_MS < self.wall_ms(now)
-                && activation.record().failures.get(&work).is_none();
-            activation.record_start(
-                &work,
-                self.own_process(address),
-                is_inherited || is_unconfirmed,
-            );
-
-            // The effects of a handler cannot be undone, so the store must have the start and the state that the handler sees.
-            if activation.has_uncommitted_record()
-                && !planted!(self.bug, crate::bug::EntityDefect::RunsBeforeCommit)
-            {
-                return false;
-            }
-        } else {
-            activation.record_start(&work, self.own_process(address), false);
+        due: DueWork,
+    ) -> Step {
+        let address = &id.address;
+        if self.request_actor(id, activation) != ActorPhase::Running {
+            return Step::Wait(Awaited::Actor);
+        }
+        if activation.inbox.may_have_message_before(due.due_ms) {
+            return Step::Wait(Awaited::Inbox);
         }
 
-        let message = match &work {
-            EntityWork::Reminder { name, .. } => {
-                activation.record().reminders.get(name).map(|reminder| Ok(&reminder.message))
-            }
-            _ => activation.inbox.first().map(|first| first.message.as_ref()),
-        };
-        match message.map(Result::<&_, _>::cloned) {
-            Some(Ok(message)) => {
-                self.run(now, address, activation, message, TurnSource::Background(work));
-            }
-            Some(Err(error)) => {
-                let reason = format!("it cannot be decoded: {error}");
-                self.fail_background(now, address, activation, work, reason);
-            }
-            None => return false,
+        let crashes = activation.record().failures.crashes(&due.work);
+        if self.suspects.admit(address, crashes) == SuspectAdmission::Queued {
+            return Step::Wait(Awaited::Suspects);
         }
-        true
+        if crashes > 0 || self.needs_stored_start(now, address, activation, &due) {
+            activation.record_start(&due.work, self.own_process(address));
+        }
+
+        // The effects of a handler cannot be undone, so the store must have the start and the state that the handler sees.
+        if address.class().has_side_effects()
+            && activation.uncommitted().any(|changes| changes.has_record())
+            && !planted!(self.bug, crate::bug::EntityDefect::RunsBeforeCommit)
+        {
+            return Step::Wait(Awaited::Commit);
+        }
+
+        match activation.message_of(&due.work) {
+            Ok(message) => {
+                let source = TurnSource::Background { work: due.work, began: now };
+                self.run(now, address, activation, message, source)
+            }
+            Err(reason) => {
+                self.fail_background(now, address, activation, due.work, reason);
+                Step::Done
+            }
+        }
     }
 
-    /// Starts the turn of the first call, or responds without one. Returns false if no call could go on.
-    fn start_call(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) -> bool {
-        let address = &id.address;
-        let wall_ms = self.wall_ms(now);
-        self.expire_calls(now, address, activation);
+    /// Returns true if the start of work has to be committed before its handler runs, although the work has not crashed yet.
+    fn needs_stored_start(
+        &self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &Activation,
+        due: &DueWork,
+    ) -> bool {
+        // Work from before the takeover may have ended the last owner.
+        let is_inherited = self.shards.was_opened_after(address.shard(), due.due_ms);
+        // Work with an entry among the failures has had such a commit.
+        let is_unconfirmed = !self.is_embedded
+            && matches!(due.work, EntityWork::Message(_))
+            && due.due_ms + UNCONFIRMED_AGE_MS < self.wall_ms(now)
+            && activation.record().failures.get(&due.work).is_none();
+        address.class().has_side_effects() && (is_inherited || is_unconfirmed)
+    }
 
-        match overflow::look_up(id, activation, &mut self.outputs) {
-            Ok(true) => {}
-            // A row that may have the call's outcome is being read.
-            Ok(false) => return false,
-            Err(error) => {
+    /// Starts the turn of the first call, or responds to it without one.
+    fn start_call(&mut self, now: Instant, id: &ActivationId, activation: &mut Activation) -> Step {
+        let address = &id.address;
+        let Some(mut call) = activation.calls.pop() else {
+            debug_assert!(false, "{address} starts a call, and has none");
+            return Step::Wait(Awaited::Work);
+        };
+
+        match activation.look_up_replies(&call.attempt) {
+            ReplyLookup::Known(replies) => call.stored = replies,
+            ReplyLookup::Read(key) => {
+                self.outputs.push_back(Output::range(RangePurpose::Reply(id.clone(), key), None));
+                return activation.calls.delay(call, Awaited::ReplyRow);
+            }
+            ReplyLookup::Reading => return activation.calls.delay(call, Awaited::ReplyRow),
+            ReplyLookup::Damaged(error) => {
                 self.set_problem(now, address, error.to_string());
-                if let Some(call) = activation.calls.pop_front() {
-                    self.respond(address, call.responder, Response::Refused(error));
-                }
-                return true;
+                self.respond(address, call.responder, Response::Refused(error));
+                return Step::Done;
             }
         }
-        let Some(call) = activation.calls.pop_front() else { return false };
 
         // A call that was handled before gets the same outcome, which may still wait for its commit.
-        let forgets = planted!(self.bug, crate::bug::EntityDefect::ForgetsReplies);
+        let wall_ms = self.wall_ms(now);
         let stored = activation.record().outcome_of(call.stored.as_deref(), &call.attempt, wall_ms);
         if let Some(outcome) = stored
-            && !forgets
+            && !planted!(self.bug, crate::bug::EntityDefect::ForgetsReplies)
         {
-            activation.prefers_calls = false;
-            activation.last_used = now;
-            let held = HeldReply { responder: call.responder, outcome, has_written: false };
-            self.reply(address, activation, held);
-            return true;
+            activation.runner.note_served_call();
+            activation.residence.note_use(now);
+            let reply = WaitingReply { responder: call.responder, outcome, has_written: false };
+            self.reply(address, activation, reply);
+            return Step::Done;
         }
 
+        self.start_new_call(now, address, activation, call)
+    }
+
+    /// Starts the turn of a call that has no stored outcome.
+    fn start_new_call(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        call: WaitingCall,
+    ) -> Step {
         if call.attempt.is_repair() {
             return self.repair(now, address, activation, call);
         }
-        if call.is_overtaken || deletion::is_overtaken_retry(activation, &call.attempt, wall_ms) {
+        if deletion::has_overtaken(activation, &call, self.wall_ms(now)) {
             // The error is stored as an outcome, because the first attempt may still arrive.
             let error = Error::Unknown(deletion::refusal(address).to_string());
-            self.finish_without_handler(now, address, activation, call, Err(error));
-            return true;
+            return self.end_without_handler(now, address, activation, call, Err(error));
         }
 
-        // The earlier attempt of a retry may have ended its host. So the start is committed first, and a further crash counts.
-        let may_have_crashed = call.attempt.is_retry || !activation.record().failures.is_empty();
-        if may_have_crashed && activation.class.has_side_effects() {
-            let work = EntityWork::Call(call.attempt.message.name.clone());
-            if let Some(failure) = activation.record().failures.delaying(&work, wall_ms) {
-                let error = Error::Unavailable(format!("{address}: {}", failure.describe(&work)));
+        match self.check_crashes(now, address, activation, &call) {
+            CrashCheck::Passed => {
+                let message = call.attempt.message.clone();
+                self.run(now, address, activation, message, TurnSource::Call(call))
+            }
+            CrashCheck::Wait(awaited) => activation.calls.delay(call, awaited),
+            CrashCheck::Refused(error) => {
                 self.respond(address, call.responder, Response::Refused(error));
-                return true;
-            }
-
-            let is_admitted =
-                self.suspects.admit(address, activation.record().failures.crashes(&work));
-            if is_admitted {
-                activation.record_start(&work, self.own_process(address), call.attempt.is_retry);
-            }
-            if !is_admitted || activation.has_uncommitted_start() {
-                activation.calls.push_front(call);
-                return false;
+                Step::Done
             }
         }
+    }
 
-        self.run(now, address, activation, call.attempt.message.clone(), TurnSource::Call(call));
-        true
+    /// Commits the start of a call before its handler runs, if an earlier attempt may have ended its host. A further crash then counts.
+    fn check_crashes(
+        &mut self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &mut Activation,
+        call: &WaitingCall,
+    ) -> CrashCheck {
+        let failures = &activation.record().failures;
+        let may_have_crashed = call.attempt.is_retry || !failures.is_empty();
+        if !may_have_crashed || !address.class().has_side_effects() {
+            return CrashCheck::Passed;
+        }
+
+        let work = EntityWork::Call(call.attempt.message.name.clone());
+        if let Some(failure) = failures.delaying(&work, self.wall_ms(now)) {
+            let reason = format!("{address}: {}", failure.describe(&work));
+            return CrashCheck::Refused(Error::Unavailable(reason));
+        }
+
+        let crashes = failures.crashes(&work);
+        if self.suspects.admit(address, crashes) == SuspectAdmission::Queued {
+            return CrashCheck::Wait(Awaited::Suspects);
+        }
+        if crashes > 0 || call.attempt.is_retry {
+            activation.record_start(&work, self.own_process(address));
+        }
+
+        if activation.commits.has_uncommitted_start() {
+            CrashCheck::Wait(Awaited::Commit)
+        } else {
+            CrashCheck::Passed
+        }
     }
 
     /// Gives a request to the actor, with the state that all earlier turns have left.
@@ -559,50 +294,46 @@ impl ShardHost {
         activation: &mut Activation,
         message: EntityMessage,
         source: TurnSource,
-    ) {
+    ) -> Step {
+        let record = activation.record();
         let is_volatile = self.kinds.options(address.kind()).is_volatile;
         let state =
-            if is_volatile { &activation.volatile_state } else { &activation.record().state };
-        let number = self.numbers.next();
+            if is_volatile { activation.draft.volatile_state() } else { record.state.as_ref() };
         let call = source.call();
 
         // A followed request must change nothing, not even the place of entries.
         let may_add_rows = !is_volatile && call.is_none_or(|call| call.attempt.follower.is_none());
-        let free_collections = if may_add_rows { activation.record().rows.free_count() } else { 0 };
-
-        let mut origin = None;
-        let mut further = Vec::new();
-        if activation.class.batches_messages()
-            && let TurnSource::Background(EntityWork::Message(key)) = &source
-        {
-            origin = InboxOrigin::of_key(key).map(Box::new);
-            further = activation.inbox.further(&message.name);
-        }
-
-        let turn = EntityTurn {
+        let mut turn = EntityTurn {
             address: address.clone(),
             message,
-            state: state.clone(),
-            attempt: match &source {
-                TurnSource::Call(_) => 1,
-                TurnSource::Background(work) => activation.record().failures.next_attempt(work),
-            },
-            origin,
-            further,
+            state: state.cloned(),
+            attempt: 1,
+            origin: None,
+            further: Vec::new(),
             barrier: CommitBarrier::default(),
             user: call.and_then(|call| call.attempt.user.clone()),
             rows: self.own_rows(now, address, activation),
-            free_collections,
-            has_earlier_state: !is_volatile && state.is_some() && !activation.record().is_strict,
-            number,
+            free_collections: if may_add_rows { record.rows.free_count() } else { 0 },
+            has_earlier_state: !is_volatile && state.is_some() && !record.is_strict,
+            number: self.numbers.next(),
             chain: call.map(|call| call.attempt.chain.clone()).unwrap_or_default(),
             deadline: call.map(|call| call.deadline),
         };
 
-        activation.prefers_calls = call.is_none();
-        activation.last_used = now;
-        activation.running = Some(CurrentTurn { number, source, result: None });
-        self.outputs.push_back(Output::Run(activation.number, Box::new(turn)));
+        if let TurnSource::Background { work, .. } = &source {
+            turn.attempt = record.failures.next_attempt(work);
+            if let EntityWork::Message(key) = work
+                && address.class().batches_messages()
+            {
+                turn.origin = InboxOrigin::of_key(key).map(Box::new);
+                turn.further = activation.inbox.further(&turn.message.name);
+            }
+        }
+
+        activation.residence.note_use(now);
+        activation.runner.begin(turn.number, source);
+        self.outputs.push_back(Output::Run(activation.number(), Box::new(turn)));
+        Step::Wait(Awaited::Handler)
     }
 
     /// Returns the rows that the next turn can read, if the entity has any.
@@ -613,7 +344,7 @@ impl ShardHost {
         activation: &Activation,
     ) -> Option<Arc<OwnRows>> {
         let collections = &activation.record().rows.collections;
-        if collections.is_empty() && !activation.class.has_own_rows() {
+        if collections.is_empty() && !address.class().has_own_rows() {
             return None;
         }
 
@@ -626,137 +357,66 @@ impl ShardHost {
         )))
     }
 
-    /// Handles a repair, or queues it again and returns false.
-    fn repair(
-        &mut self,
-        now: Instant,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        call: WaitingCall,
-    ) -> bool {
-        let mut outcome = TurnOutcome::default();
-        let count = match EntityRepair::decode(&call.attempt.message) {
-            Err(error) => {
-                self.respond(address, call.responder, Response::Refused(error));
-                return true;
-            }
-            // Only messages in memory can be removed, so the repair waits for a new read of the inbox.
-            Ok(EntityRepair::DropMessages(_) | EntityRepair::Erase)
-                if !activation.inbox.refresh(call.attempt.id) =>
-            {
-                activation.calls.push_front(call);
-                return false;
-            }
-            Ok(EntityRepair::DropMessages(ids)) => {
-                let keys = ids.iter().take(DROPS_MAX).map(|id| rows::inbox(address) + id);
-                let count = keys.filter(|key| activation.remove_message(key)).count();
-                activation.prune_message_failures();
-                return self.finish_repair(address, activation, call, count);
-            }
-            Ok(EntityRepair::Retry) => {
-                let count = activation.record().failures.failed().count();
-                activation.change_record(|record| record.failures.retry_now() > 0);
-                // A state that was set aside after crashes counts too. The owner released it before it queued this call.
-                let count = count + usize::from(call.attempt.has_released_state);
-                return self.finish_repair(address, activation, call, count);
-            }
-            Ok(EntityRepair::RemoveReminder(name)) => {
-                outcome.actions.forget(&name);
-                activation.record().reminders.contains_key(&name).into()
-            }
-            Ok(EntityRepair::ReplaceState(state)) => {
-                // An expiry that is overdue would delete the new state.
-                if activation.record().expires_ms.is_some_and(|at_ms| at_ms <= self.wall_ms(now)) {
-                    outcome.actions.expire(None);
-                }
-                let current = activation.record().state.as_deref();
-                outcome.actions.error = reference::check_replacement(current, &state).err();
-                outcome.state = Some(state);
-                // No handler runs, so the owner derived the labels from the new state before it queued this call.
-                outcome.actions.labels = Some(call.attempt.labels.clone());
-                1_usize
-            }
-            Ok(EntityRepair::Erase) => {
-                outcome.actions.delete();
-                let has_data =
-                    activation.record().has_content() || activation.volatile_state.is_some();
-                (has_data || activation.inbox.first().is_some()).into()
-            }
-            Ok(EntityRepair::Delete) => {
-                outcome.actions.expire(Some(Duration::ZERO));
-                (activation.record().data_len() > 0 || activation.volatile_state.is_some()).into()
-            }
-        };
-
-        outcome.reply = encode(&count);
-        self.finish_without_handler(now, address, activation, call, Ok(outcome));
-        true
-    }
-
-    /// Ends a call as a handler would, so that its result has the same limits, and is committed once.
-    fn finish_without_handler(
-        &mut self,
-        now: Instant,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        call: WaitingCall,
-        result: Result<TurnOutcome, Error>,
-    ) {
-        activation.running =
-            Some(CurrentTurn { number: 0, source: TurnSource::Call(call), result: None });
-        self.set_result(now, address, activation, result.map(Box::new));
-        self.finish_turn(now, address, activation);
-    }
-
-    /// Responds to a repair that may happen twice. No reply is stored, so it also works in a full store.
-    fn finish_repair(
-        &mut self,
-        address: &EntityAddress,
-        activation: &mut Activation,
-        call: WaitingCall,
-        count: usize,
-    ) -> bool {
-        self.clear_problem(address, activation);
-        let held = HeldReply {
-            responder: call.responder,
-            outcome: Ok(encode(&count)),
-            has_written: count > 0,
-        };
-        self.reply(address, activation, held);
-        true
-    }
-
-    /// Deletes an entity whose time is over, and a record that is no longer needed.
+    /// Deletes an entity whose time is over, and the parts of a record that are no longer needed.
     fn remove_expired(
         &mut self,
         now: Instant,
         address: &EntityAddress,
         activation: &mut Activation,
-        wall_ms: u64,
     ) {
-        activation.change_record(|record| record.failures.expire_calls(wall_ms));
+        let wall_ms = self.wall_ms(now);
+        activation.draft.change_record(|record| record.failures.expire_calls(wall_ms));
 
         let is_over = |at_ms| at_ms <= wall_ms && !activation.has_work_before(at_ms);
         if activation.record().expires_ms.is_some_and(is_over) {
-            activation.delete(address);
+            activation.draft.delete(address);
             self.followers.notify(address);
             self.clear_problem(address, activation);
         }
 
-        self.keeper_notes.retire(now, wall_ms, address, activation, &mut self.outputs);
+        let draft = &mut activation.draft;
+        self.keeper_notes.retire(now, wall_ms, address, draft, &mut self.outputs);
+        draft.clean_up(wall_ms);
 
-        if activation.record().cleanup_ms.is_some_and(|at| at <= wall_ms) {
-            activation.record_mut().cleanup_ms = None;
-            activation.prune_replies(wall_ms);
-            activation.pending.frees_rows = true;
-        }
-
-        // A measurement of the tenant does not count these replies, and notifies the entity instead.
+        // A measurement of the tenant does not count expired replies, and notifies their entity instead.
         if self.quotas.applies_to(address)
-            && activation.record().expired_replies_len(wall_ms) > EXPIRED_LEN_MAX
+            && draft.record().expired_replies_len(wall_ms) > EXPIRED_LEN_MAX
         {
-            activation.shrink_record(|record| record.prune(wall_ms));
+            draft.shrink_record(|record| record.prune(wall_ms));
         }
-        reply_quota::expire_unwritten(&mut self.quotas, address, activation, wall_ms);
+        let freed = draft.expire_unwritten_replies(address, wall_ms);
+        self.quotas.reserve(address, -freed);
+    }
+}
+
+/// Returns true if a call comes before the messages and reminders that are due.
+fn prefers_calls(activation: &Activation) -> bool {
+    // Calls also use the time in which the inbox cannot be read, or in which the last message or reminder is committed.
+    activation.runner.order() == WorkOrder::CallFirst
+        || activation.inbox.retry_at().is_some()
+        || activation.commits.uncommitted_successes().next().is_some()
+}
+
+/// Returns the message or reminder whose turn is next, if one may run now.
+fn next_background(now: Instant, wall_ms: u64, activation: &Activation) -> Option<DueWork> {
+    if activation.runner.paused_until(now).is_some() {
+        return None;
+    }
+
+    let oldest = activation.oldest_ready_work(wall_ms)?;
+    let is_after_expiry = activation.record().expires_ms.is_some_and(|at_ms| at_ms < oldest.due_ms);
+    if is_after_expiry { None } else { Some(oldest) }
+}
+
+/// Returns the event for which an entity waits that has no call and no work that may run now.
+fn awaited_without_turn(wall_ms: u64, activation: &Activation) -> Awaited {
+    if activation.has_uncommitted_changes() {
+        Awaited::Commit
+    } else if activation.inbox.first().is_none() && activation.needs_inbox(wall_ms) {
+        Awaited::Inbox
+    } else if activation.has_due_work(wall_ms) {
+        Awaited::Retry
+    } else {
+        Awaited::Work
     }
 }

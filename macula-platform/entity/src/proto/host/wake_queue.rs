@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::fair_shares::FairShares;
 
-use super::activation::{Activation, LoadPhase, WakePhase};
+use super::occupancy::EntityUse;
 use crate::address::EntityAddress;
 
 /// Maximum number of entities that wait to be woken.
@@ -22,6 +22,25 @@ pub(super) struct WakeReason {
     /// Time of the entity's row in the index, if a scan has found it.
     pub(super) due_ms: Option<u64>,
     pub(super) has_messages: bool,
+}
+
+/// Phase of an entity that was woken, and has been busy since.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WakePhase {
+    /// The record is being read. `due_ms` is that of the [reason](WakeReason).
+    Reading {
+        due_ms: Option<u64>,
+    },
+    WakingUntil(Instant),
+    /// The entity only takes memory.
+    Slow,
+}
+
+impl WakePhase {
+    /// Returns the time at which the phase ends without an event.
+    pub(super) const fn ends_at(self) -> Option<Instant> {
+        if let Self::WakingUntil(end) = self { Some(end) } else { None }
+    }
 }
 
 /// Entities that have work. The tenants of all kinds are served in rotation.
@@ -60,42 +79,44 @@ impl WakeQueue {
     }
 
     /// Counts an entity that was activated for its work. [`pop`](Self::pop) has checked that its tenant has the capacity.
-    pub(super) fn begin(&mut self, address: &EntityAddress, activation: &mut Activation) {
-        activation.wake = Some(WakePhase::Reading);
-        self.waking.take(address.kind_tenant_key(), 1);
-        self.woken.take(address.kind_tenant_key(), 1);
+    pub(super) fn begin(&mut self, address: &EntityAddress, due_ms: Option<u64>) -> WakePhase {
+        let tenant = address.kind_tenant_key();
+        let fits = self.waking.take(tenant, 1) && self.woken.take(tenant, 1);
+        debug_assert!(fits, "{address} is woken beyond the share of its tenant");
+        WakePhase::Reading { due_ms }
     }
 
-    /// Advances the phase of a woken entity, and returns the time of its next change.
-    pub(super) fn follow(
+    /// Returns the next phase of a woken entity; `None` if the entity is idle, and counts against no limit here any more.
+    pub(super) fn advance(
         &mut self,
         now: Instant,
         address: &EntityAddress,
-        activation: &mut Activation,
-        is_busy: bool,
-    ) -> Option<Instant> {
-        let before = activation.wake?;
-        let tenant = address.kind_tenant_key();
-        let phase = match before {
-            _ if !is_busy => WakePhase::Slow,
-            WakePhase::Reading if activation.load == LoadPhase::Done => {
-                WakePhase::WakingUntil(now + WAKING_TIME)
+        phase: WakePhase,
+        usage: EntityUse,
+    ) -> Option<WakePhase> {
+        match (usage, phase) {
+            (EntityUse::Idle, _) => {
+                self.end(address, phase);
+                None
             }
-            WakePhase::WakingUntil(end) if end <= now => WakePhase::Slow,
-            phase => phase,
-        };
+            (EntityUse::Busy, WakePhase::Reading { .. }) => {
+                Some(WakePhase::WakingUntil(now + WAKING_TIME))
+            }
+            (EntityUse::Busy, WakePhase::WakingUntil(end)) if end <= now => {
+                self.waking.release(address.kind_tenant_key(), 1);
+                Some(WakePhase::Slow)
+            }
+            _ => Some(phase),
+        }
+    }
 
-        if phase == WakePhase::Slow && before != WakePhase::Slow {
+    /// Stops counting a woken entity.
+    pub(super) fn end(&mut self, address: &EntityAddress, phase: WakePhase) {
+        let tenant = address.kind_tenant_key();
+        if phase != WakePhase::Slow {
             self.waking.release(tenant, 1);
         }
-        if is_busy {
-            activation.wake = Some(phase);
-        } else {
-            activation.wake = None;
-            self.woken.release(tenant, 1);
-        }
-
-        if let WakePhase::WakingUntil(end) = phase { Some(end) } else { None }
+        self.woken.release(tenant, 1);
     }
 
     /// Returns the entry of an entity; `None` if its tenant has no capacity for a new one.
@@ -116,8 +137,8 @@ impl WakeQueue {
         }
 
         let after = self.last_tenant.wrapping_add(1);
-        let in_turn = self.tenants.range(after..).chain(self.tenants.range(..after));
-        let tenant = in_turn.map(|(tenant, _)| *tenant).find(|tenant| {
+        let in_rotation = self.tenants.range(after..).chain(self.tenants.range(..after));
+        let tenant = in_rotation.map(|(tenant, _)| *tenant).find(|tenant| {
             self.waking.has_capacity(*tenant, 1) && self.woken.has_capacity(*tenant, 1)
         })?;
 

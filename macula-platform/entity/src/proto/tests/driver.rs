@@ -87,6 +87,8 @@ pub(super) struct HostDriver {
     pub(super) client: u64,
     /// Serial of the last call.
     pub(super) serial: u64,
+    /// Time limit of the next call.
+    pub(super) timeout_ms: u64,
     /// Shards, each named after its first entity.
     shards: BTreeMap<ShardId, String>,
     pub(super) activations: BTreeMap<String, ActivationId>,
@@ -123,6 +125,7 @@ impl HostDriver {
             now,
             client: 1,
             serial: 0,
+            timeout_ms: 500,
             shards: BTreeMap::new(),
             activations: BTreeMap::new(),
             turns: BTreeMap::new(),
@@ -213,7 +216,7 @@ impl HostDriver {
         self.inbox("a", &[], false)
     }
 
-    /// Sends a call with a timeout of 500 ms, which acknowledges all earlier ones.
+    /// Sends a call, which acknowledges all earlier ones.
     pub(super) fn call(&mut self, id: &str) -> String {
         self.call_with(id, None, false)
     }
@@ -228,7 +231,7 @@ impl HostDriver {
             once: once.map(str::to_owned),
             is_retry,
             chain: vec![address("caller")],
-            timeout_ms: 500,
+            timeout_ms: self.timeout_ms,
             user: None,
             digest: None,
             follower: None,

@@ -131,3 +131,16 @@ fn call_waits_for_actor_that_does_not_start_and_gets_the_reason() {
     assert_eq!(host.pass(500), "Unavailable");
     assert_eq!(host.last_error, "account/a fails: its actor does not start: no capacity");
 }
+
+#[test]
+fn call_that_has_expired_in_the_queue_is_refused_when_it_becomes_the_first() {
+    let mut host = HostDriver::new();
+    host.running("a", &record(1));
+    host.timeout_ms = 10_000;
+    host.call("a");
+    host.timeout_ms = 100;
+    host.call("a");
+
+    assert_eq!(host.pass(200), "");
+    assert_eq!(host.finish("a", read()), "done, run a call, Unavailable");
+}

@@ -8,8 +8,8 @@ use super::driver::{
 use crate::address::ShardId;
 use crate::limits::millis;
 use crate::proto::host::clock::CLOCK_STEP_MS;
-use crate::proto::host::lifecycle::SWEEP_INTERVAL;
 use crate::proto::host::problems::PROBLEM_TTL;
+use crate::proto::host::scans::SWEEP_INTERVAL;
 use crate::proto::host::{ActorEvent, Input, RangePurpose};
 use crate::proto::placement::ShardOrder;
 use crate::{RowPage, rows};

@@ -1,0 +1,169 @@
+//! Check that all which waits at a host has the read, the commit or the timer that will wake it.
+//!
+//! Time limits and retries of callers hide a lost wake-up as a slow call. This check names it in the step that loses it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::activation::{Activation, LoadPhase};
+use super::awaited::Awaited;
+use super::runner::ActorPhase;
+use super::shards::EpochRequest;
+use super::{ShardHost, Timer};
+use crate::address::{EntityAddress, ShardId};
+
+/// Number of entities in memory beyond which only the entity that has taken a step is checked.
+const CHECKED_ENTITIES_MAX: usize = 32;
+
+impl ShardHost {
+    /// Checks all entities and their shards. An event that has come, and has not run the step of an entity, is found here.
+    pub(super) fn check_liveness(&self) -> Result<(), String> {
+        if self.activations.len() > CHECKED_ENTITIES_MAX {
+            return Ok(());
+        }
+
+        for (address, activation) in self.activations.iter() {
+            self.check_shard(address.shard())?;
+            self.check_waits(address, activation).map_err(|lack| format!("{address} {lack}"))?;
+        }
+        Ok(())
+    }
+
+    /// Checks an entity after its step: the entity has left no work that it could do, and has a timer for each time.
+    pub(super) fn check_step_liveness(
+        &self,
+        now: Instant,
+        address: &EntityAddress,
+        activation: &Activation,
+    ) -> Result<(), String> {
+        // An entity whose shard closes starts nothing, and the timer of the shard ends it.
+        if !self.shards.is_open(address.shard()) {
+            return Ok(());
+        }
+        let wall_ms = self.wall_ms(now);
+
+        let has_work = activation.calls.first().is_some()
+            || activation.has_due_work(wall_ms)
+            || activation.inbox.has_unread();
+        if activation.awaited() == Awaited::Work && has_work {
+            return Err("has work, and waits for nothing".to_owned());
+        }
+
+        let future_ms = activation.record().deadlines_ms().filter(|at_ms| *at_ms > wall_ms).min();
+        let next_work = future_ms.map(|at_ms| self.instant_of(now, at_ms));
+        let next_time = next_work.into_iter().chain(activation.calls.next_deadline()).min();
+        if next_time.is_some_and(|at| !self.has_timer_by(address, at)) {
+            return Err("has no timer for its next reminder, expiry or time limit".to_owned());
+        }
+
+        if activation.awaited() == Awaited::Retry {
+            let retry_at = self.retry_time(now, activation);
+            if !retry_at.is_some_and(|at| self.has_timer_by(address, at)) {
+                return Err("has no timer for the end of its back-off".to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the time at which work of an entity that is due may run again.
+    fn retry_time(&self, now: Instant, activation: &Activation) -> Option<Instant> {
+        let wall_ms = self.wall_ms(now);
+        let failures = &activation.record().failures;
+        let retries = activation.due_work(wall_ms).filter_map(|due| {
+            let failure = failures.delaying(&due.work, wall_ms)?;
+            Some(self.instant_of(now, failure.retry_ms))
+        });
+        retries.chain(activation.runner.paused_until(now)).min()
+    }
+
+    fn check_shard(&self, shard: &ShardId) -> Result<(), String> {
+        let has_timer = |timer| self.timers.get(timer).is_some();
+        let lack = if self.shards.is_closing(shard) {
+            (!has_timer(Timer::Close(shard.clone()))).then_some("closes without a time limit")
+        } else if self.shards.epoch(shard).is_none() {
+            (!self.will_get_epoch(shard)).then_some("has no request for its epoch")
+        } else {
+            (!has_timer(Timer::Sweep(Arc::clone(&shard.kind)))).then_some("has no next sweep")
+        };
+        lack.map_or(Ok(()), |lack| Err(format!("{shard:?} {lack}")))
+    }
+
+    fn check_waits(&self, address: &EntityAddress, activation: &Activation) -> Result<(), String> {
+        let awaited = activation.awaited();
+        if !self.will_come(address, activation, awaited) {
+            return Err(format!("waits for {awaited:?}, which is not going to come"));
+        }
+
+        // Changes, replies and the upkeep wait beside the turns.
+        if activation.has_uncommitted_changes() && !self.commits.contains(activation.number()) {
+            return Err("has changes that no commit has".to_owned());
+        }
+        let will_open = activation.record().is_closed() || activation.has_uncommitted_changes();
+        if activation.commits.closed_reply_count() > 0 && !will_open {
+            return Err("keeps replies for a deletion that has ended".to_owned());
+        }
+        // The end of a turn runs the step of its entity too, and a shard that closes leaves the upkeep to its next owner.
+        let is_upkeep_deferred =
+            activation.runner.source().is_some() || !self.shards.is_open(address.shard());
+        if activation.upkeep.is_running()
+            && !is_upkeep_deferred
+            && !self.will_come(address, activation, Awaited::Upkeep)
+        {
+            return Err("has an upkeep that nothing continues".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns true if the host has started the operation, or set the timer, that leads to an event.
+    fn will_come(
+        &self,
+        address: &EntityAddress,
+        activation: &Activation,
+        awaited: Awaited,
+    ) -> bool {
+        let has_commit = || self.commits.contains(activation.number());
+        let has_timer_for =
+            |at: Option<Instant>| at.is_some_and(|at| self.has_timer_by(address, at));
+        let runner = &activation.runner;
+
+        match awaited {
+            // Without work, the timer makes the entity leave memory. An entity that has to stay is woken by its clock or its actor.
+            Awaited::Work => !activation.residence.is_idle() || self.has_timer(address),
+            Awaited::Epoch => self.will_get_epoch(address.shard()),
+            Awaited::Record => activation.load() == LoadPhase::Requested,
+            Awaited::Inbox => {
+                activation.inbox.is_reading()
+                    || has_timer_for(activation.inbox.retry_at())
+                    || (activation.commits.has_uncommitted_removal() && has_commit())
+            }
+            Awaited::ReplyRow => activation.reply_rows.is_reading(),
+            Awaited::Upkeep => {
+                activation.upkeep.is_reading()
+                    || has_timer_for(activation.upkeep.retry_at())
+                    || has_commit()
+            }
+            Awaited::Actor => runner.actor() == ActorPhase::Starting,
+            Awaited::Handler => runner.running().is_some() && runner.actor() == ActorPhase::Running,
+            Awaited::Measurement => self.quotas.will_wake(address),
+            Awaited::Commit => has_commit(),
+            Awaited::Suspects => self.suspects.will_wake(address),
+            Awaited::Retry => self.has_timer(address),
+        }
+    }
+
+    fn will_get_epoch(&self, shard: &ShardId) -> bool {
+        match self.shards.request_for(shard) {
+            Some(EpochRequest::None | EpochRequest::InFlight) => true,
+            Some(EpochRequest::Delayed) => self.timers.get(Timer::Acquire).is_some(),
+            None => false,
+        }
+    }
+
+    fn has_timer(&self, address: &EntityAddress) -> bool {
+        self.timers.get(Timer::Entity(address.clone())).is_some()
+    }
+
+    fn has_timer_by(&self, address: &EntityAddress, at: Instant) -> bool {
+        self.timers.get(Timer::Entity(address.clone())).is_some_and(|set| set <= at)
+    }
+}

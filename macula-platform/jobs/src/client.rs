@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::arrival::ArrivalWaits;
+use crate::followed::QueueQuestions;
 use crate::origin::JobTelemetry;
 use crate::outbox::JobOutbox;
 use crate::output::NodeOutput;
@@ -36,6 +38,8 @@ pub(crate) struct Shared {
     /// Queues whose workers run on this node.
     pub(crate) local: watch::Sender<BTreeMap<EntityAddress, LocalQueue>>,
     pub(crate) waiters: Mutex<BTreeMap<EntityAddress, QueueWaiters>>,
+    pub(crate) questions: Mutex<BTreeMap<EntityAddress, QueueQuestions>>,
+    pub(crate) arrivals: watch::Sender<ArrivalWaits>,
     pub(crate) output: Arc<NodeOutput>,
     pub(crate) suspects: SuspectJobs,
     pub(crate) owned: Mutex<OwnedQueues>,

@@ -27,8 +27,9 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use crate::limits::PULL_INTERVAL;
-use crate::wire::{JobPull, PullReply, Request};
+use crate::limits::{PULL_INTERVAL, RUNNING_MAX};
+use crate::status::{JobPage, JobState};
+use crate::wire::{JobPull, PullReply, Request, RunningJob, TIMEOUT};
 
 /// Time for which a parked call that has failed still delays the next pull.
 const FAILURE_DELAY: Duration = Duration::from_millis(250);
@@ -169,6 +170,23 @@ impl SeparateWaits {
             }
         })
     }
+}
+
+/// Lists the running jobs of an owner of release 0.4.0, whose reply to [`Request::Ended`] lacks them.
+pub(crate) async fn running_jobs(
+    entities: &EntityRuntime,
+    queue: &EntityAddress,
+) -> Result<Vec<RunningJob>, Error> {
+    let mut running = Vec::new();
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let request = Request::List(JobState::Running, after, RUNNING_MAX);
+        let page: JobPage = request.send(entities, queue, TIMEOUT).await?;
+        let jobs = page.jobs.into_iter();
+        running.extend(jobs.map(|job| RunningJob { number: job.position.job, node: job.node }));
+        next = page.next;
+    }
+    Ok(running)
 }
 
 #[cfg(test)]

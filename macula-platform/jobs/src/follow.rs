@@ -1,7 +1,7 @@
 //! Follower of the output of a job. The queue's owner tells where the job runs, and that node has the [output](crate::output).
 //!
-//! While items flow, the follower talks only to the worker's node. Otherwise it asks the owner at growing intervals, because a
-//! busy queue changes far more often than one of its jobs. A queue at rest is followed, and not asked.
+//! While items flow, the follower talks only to the worker's node. Otherwise it also asks for the [state](crate::followed)
+//! of its job, together with the other followers of this node.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::marker::PhantomData;
@@ -12,23 +12,18 @@ use futures_util::stream::{self, BoxStream, StreamExt as _};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire;
-use macula_platform_entity::{EncodedFollower, EntityAddress, Error, SystemAccess};
+use macula_platform_entity::{EntityAddress, Error, SystemAccess};
 use serde::de::DeserializeOwned;
 
 use crate::client::{Jobs, address};
+use crate::followed::{self, FollowedState, PendingState, StateAnswer, StateQuestion};
 use crate::history::JobHistoryEntry;
 use crate::job::describe;
 use crate::limits::OUTPUT_TTL;
 use crate::operator::QueueRef;
 use crate::output::{OutputCursor, OutputPage, OutputRead};
-use crate::rest::idle_request;
 use crate::rows::{decode, encode};
 use crate::status::{JobState, StoredJob};
-use crate::wire::{IdleReply, TIMEOUT};
-
-/// Shortest and longest time between two rounds of a follower. In between, it is a quarter of the time without news.
-const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(5);
-const ROUND_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Time limit of a read at a worker's node.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,8 +57,8 @@ struct OutputReader {
     round_at: Instant,
     news_at: Instant,
     outage_since: Option<Instant>,
-    /// Follower of the queue, which was at rest before the last question to its owner.
-    rest: Option<EncodedFollower>,
+    /// Question that has outlasted a cancelled round.
+    question: Option<PendingState>,
 }
 
 /// Knowledge of a follower about its job, and the events that it has not returned yet.
@@ -112,7 +107,7 @@ impl Jobs {
             round_at: now,
             news_at: now,
             outage_since: None,
-            rest: None,
+            question: None,
         };
         OutputFollower { reader: Box::new(reader), item: PhantomData }
     }
@@ -170,11 +165,15 @@ impl OutputReader {
         let to = address(None, &self.queue.name)
             .map_err(|_invalid| Error::Invalid(format!("{:?} is no id of a job", self.id)))?;
         let job = self.queue.number_of(&self.id)?;
-        self.pause(&to).await;
+        let silence = self.round_at.saturating_duration_since(self.news_at);
+        let next_round_at = self.round_at + followed::interval(silence);
 
         let phase_before = self.progress.phase;
-        if !matches!(phase_before, FollowedPhase::Emitting | FollowedPhase::Ended) {
-            self.ask_owner().await?;
+        if matches!(phase_before, FollowedPhase::Emitting | FollowedPhase::Ended) {
+            tokio::time::sleep_until(next_round_at.into()).await;
+            self.round_at = TokioClock.now();
+        } else {
+            self.ask_owner(&to, job, next_round_at).await?;
         }
         self.read(&to, job).await?;
 
@@ -184,51 +183,42 @@ impl OutputReader {
         Ok(())
     }
 
-    /// Waits until a further round can bring news.
-    async fn pause(&mut self, to: &EntityAddress) {
-        let silence = self.round_at.saturating_duration_since(self.news_at);
-        let interval = (silence / 4).clamp(ROUND_INTERVAL_MIN, ROUND_INTERVAL_MAX);
+    /// Asks for the state of the job, from a time on. For a job that waits, the answer comes only once that has changed.
+    async fn ask_owner(
+        &mut self,
+        to: &EntityAddress,
+        job: u64,
+        ask_at: Instant,
+    ) -> Result<(), Error> {
+        // After an outage, the follower needs any answer in order to see its end.
         let is_waiting =
             self.progress.phase == FollowedPhase::Waiting && self.outage_since.is_none();
+        let waiting_since = is_waiting.then_some(self.news_at);
+        let question = self.question.get_or_insert_with(|| {
+            followed::ask(&self.queue, to, StateQuestion { job, ask_at, waiting_since })
+        });
+        let StateAnswer { asked_at, mut state } = question.answer().await;
+        self.question = None;
+        self.round_at = asked_at;
 
-        if let Some(mut rest) = self.rest.take()
-            && is_waiting
-        {
-            drop(rest.next_reply(TIMEOUT).await);
-        } else {
-            tokio::time::sleep_until((self.round_at + interval).into()).await;
-            if is_waiting && interval == ROUND_INTERVAL_MAX {
-                self.rest = self.follow_rest(to).await;
-            }
+        // The job of an entity may still be on its way, and may be the one that creates its queue.
+        let is_first = self.progress.phase == FollowedPhase::Unknown;
+        if is_first && matches!(state, Ok(FollowedState::Unknown) | Err(Error::Invalid(_))) {
+            state = self.queue.get_without_scan(&self.id).await.map(FollowedState::from);
         }
-        self.round_at = TokioClock.now();
-    }
 
-    /// Returns a follower of the queue if no job runs or can start.
-    async fn follow_rest(&self, to: &EntityAddress) -> Option<EncodedFollower> {
-        let entities = &self.queue.jobs.0.entities;
-        let mut follower = EncodedFollower::new(entities, to.clone(), &idle_request(None));
-        let reply = follower.next_reply(TIMEOUT).await.ok()?;
-        decode::<Option<IdleReply>>("the reply", &reply).ok()?.map(|_| follower)
-    }
-
-    async fn ask_owner(&mut self) -> Result<(), Error> {
-        // The job may have changed before the rest began. So the rest counts only after an answer.
-        let rest = self.rest.take();
-        let found = match self.queue.get_without_scan(&self.id).await {
-            Ok(found) => found,
+        let state = match state {
+            Ok(state) => state,
             Err(error) => return self.tolerate(error),
         };
         self.outage_since = None;
-        self.rest = rest;
-
-        if found.is_none() && self.progress.phase == FollowedPhase::Unknown {
+        if is_first && matches!(state, FollowedState::Unknown) {
             return Err(Error::Invalid(format!(
                 "the queue has no job {}: one that has ended is known only for the queue's `result_ttl`",
                 self.id
             )));
         }
-        self.progress.on_job(found.as_ref(), TokioClock.since_epoch());
+        self.progress.on_state(&state, TokioClock.since_epoch());
         Ok(())
     }
 
@@ -268,20 +258,30 @@ impl OutputReader {
 }
 
 impl OutputProgress {
-    fn on_job(&mut self, job: Option<&StoredJob>, since_epoch: Duration) {
-        let node = job.and_then(last_node);
+    fn on_state(&mut self, state: &FollowedState, since_epoch: Duration) {
+        let node = match state {
+            FollowedState::Running(node) => *node,
+            FollowedState::Ended(job) => last_node(job),
+            FollowedState::Waiting | FollowedState::Unknown => None,
+        };
         self.is_node_confirmed = node.is_some();
         if let Some(node) = node {
             self.on_node(node);
         }
 
+        match state {
+            FollowedState::Waiting => self.phase = FollowedPhase::Waiting,
+            FollowedState::Running(_) => self.phase = FollowedPhase::Running,
+            FollowedState::Ended(job) => self.on_end(Some(job), since_epoch),
+            FollowedState::Unknown => self.on_end(None, since_epoch),
+        }
+    }
+
+    /// Handles the end of the job; `job` is `None` if the queue has kept no result.
+    fn on_end(&mut self, job: Option<&StoredJob>, since_epoch: Duration) {
         let is_expired =
             job.is_some_and(|job| Duration::from_millis(job.due_ms) + OUTPUT_TTL < since_epoch);
         match job.map(|job| job.state) {
-            Some(JobState::Running) => self.phase = FollowedPhase::Running,
-            Some(JobState::Ready | JobState::Delayed | JobState::Blocked) => {
-                self.phase = FollowedPhase::Waiting;
-            }
             Some(JobState::Cancelled) if self.node.is_none() => {
                 self.close(self.phase == FollowedPhase::Unknown);
             }
@@ -369,7 +369,7 @@ impl OutputProgress {
     }
 }
 
-/// Returns the node of the running or the last attempt of a job, if the queue knows it.
+/// Returns the node of the last attempt of a job that has ended, if the queue knows it.
 fn last_node(job: &StoredJob) -> Option<NodeId> {
     // The history names the attempt that has made a dead letter, also if its worker was lost or the queue keeps no results.
     let is_fatal =

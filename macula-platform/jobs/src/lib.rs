@@ -33,6 +33,7 @@ mod dependency;
 mod encoding;
 mod enqueue;
 mod follow;
+mod followed;
 mod history;
 mod index;
 mod job;

@@ -62,6 +62,8 @@ impl JobsInternals for Jobs {
             outboxes: Mutex::default(),
             local: watch::Sender::default(),
             waiters: Mutex::default(),
+            questions: Mutex::default(),
+            arrivals: watch::Sender::default(),
             output,
             suspects: SuspectJobs::default(),
             owned: Mutex::default(),

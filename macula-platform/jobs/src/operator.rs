@@ -217,7 +217,10 @@ impl QueueRef {
             behavior: &QueueBehavior(entities.clone()),
             to: &to,
             message: request.message(),
-            is_read: matches!(request, Request::Status | Request::List(..) | Request::Get(_)),
+            is_read: matches!(
+                request,
+                Request::Status | Request::List(..) | Request::Get(_) | Request::Ended(_)
+            ),
             timeout,
         };
         match unhosted.run(entities).await? {

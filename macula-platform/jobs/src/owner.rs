@@ -23,7 +23,8 @@
 //! 2. All ready rows are in `first_row..end_row`. Each claim names a job in such a row, and no job has two claims.
 //! 3. `ready_since_ms` is set exactly if a ready job has no claim.
 //! 4. The row of a key counts its ready and delayed jobs. A key with a blocked job has at least one of those.
-//! 5. No delayed row is before `next_delayed`, and no expiry before `next_expiry`. While either exists, the reminder is set.
+//! 5. No delayed row is before `next_delayed`, and no expiry before `next_expiry`. While either exists, or an
+//!    [outranked](inheritance) job, the reminder is set.
 //! 6. Each row of `once` has one row in the index of expiries, and each row of `unique` has a job with that key.
 //! 7. The index names the row of each job and result, and nothing else. While [it is built](indexing), entries may be missing.
 //! 8. Unless their pass runs, the [senders] have the kind of the entity of each job and result.
@@ -40,6 +41,7 @@ mod erasure;
 mod follow_up;
 mod idle;
 mod indexing;
+mod inheritance;
 mod lifecycle;
 mod lookup;
 mod losses;

@@ -32,6 +32,10 @@ impl Priority {
     pub(crate) const fn outranks(self, other: Self) -> bool {
         matches!((self, other), (Self::High, Self::Normal | Self::Low) | (Self::Normal, Self::Low))
     }
+
+    pub(crate) const fn higher(self, other: Self) -> Self {
+        if other.outranks(self) { other } else { self }
+    }
 }
 
 impl FromStr for Priority {

@@ -374,6 +374,9 @@ pub(crate) struct QueueRecord {
     pub(crate) end_row: u64,
     #[serde(skip_serializing_if = "crate::rows::is_default")]
     pub(crate) overtaken: OvertakenCounts,
+    /// Numbers of the jobs that may have a lower priority than a job behind them in their key.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) outranked: BTreeSet<u64>,
     /// Number of the rows that delayed jobs and dead letters join in a full store.
     pub(crate) shared_row: u64,
     /// Lower bounds of the keys in the tables that are ordered by time.

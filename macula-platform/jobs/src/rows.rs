@@ -16,6 +16,7 @@
 //!
 //! A later release may add fields to jobs, to keys and to the record. This release ignores them, and writes them back.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -55,6 +56,9 @@ pub(crate) const ENTITY_NUMBERS: Range<u64> = (1 << 62)..(1 << 63);
 
 /// Bytes that a job counts beside its body and its key.
 const JOB_OVERHEAD: usize = 64;
+
+/// Number of the blocked jobs of each priority that the row of a key names. The last one suffices unless it is cancelled.
+const NAMED_BLOCKED_MAX: usize = 4;
 
 /// Encoded length of the field `from` of a job, with its name.
 const FROM_LEN: usize = 14;
@@ -198,9 +202,25 @@ pub(crate) struct KeyRow {
     /// Range of the numbers of the blocked ones. An operator may have deleted some.
     pub(crate) first: u64,
     pub(crate) end: u64,
+    /// Job that has become active last. This field and the next two are hints, which an owner of release 0.4.0 does not update.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) latest: Option<ActiveJob>,
+    /// Numbers of the last blocked jobs with a high priority, and with a normal one.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) high: BTreeSet<u64>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) normal: BTreeSet<u64>,
     #[serde(skip)]
     pub(crate) unknown: UnknownFields,
 }
+
+/// Job of a key that is ready, runs or is delayed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ActiveJob {
+    pub(crate) job: u64,
+    pub(crate) priority: Priority,
+}
+encoded_as_tuple!(ActiveJob: job, priority);
 
 /// Hashes that tell whether two jobs are equal.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -266,6 +286,32 @@ impl KeyRow {
         let mut key: Self = decode(row, value)?;
         key.unknown = UnknownFields::of(&key, value);
         Ok(key)
+    }
+
+    pub(crate) fn note_blocked(&mut self, number: u64, priority: Priority) {
+        let numbers = match priority {
+            Priority::High => &mut self.high,
+            Priority::Normal => &mut self.normal,
+            Priority::Low => return,
+        };
+        numbers.insert(number);
+        if numbers.len() > NAMED_BLOCKED_MAX {
+            numbers.pop_first();
+        }
+    }
+
+    /// Passes the numbers of blocked jobs before `first`.
+    pub(crate) fn advance_to(&mut self, first: u64) {
+        self.first = first;
+        self.high.retain(|number| *number >= first);
+        self.normal.retain(|number| *number >= first);
+    }
+
+    /// Returns the numbers of the blocked jobs that may outrank a priority.
+    pub(crate) fn urgent_numbers(&self, own: Priority) -> impl Iterator<Item = u64> {
+        let all = [(Priority::High, &self.high), (Priority::Normal, &self.normal)];
+        let urgent = all.into_iter().filter(move |(priority, _)| priority.outranks(own));
+        urgent.flat_map(|(_, numbers)| numbers.range(self.first..)).copied()
     }
 
     /// Returns the value of the row. A key without jobs has no row.

@@ -11,6 +11,7 @@ mod defects;
 mod deletion;
 mod deploys;
 mod ends;
+mod followers;
 mod format;
 mod history;
 mod holds;

@@ -175,7 +175,7 @@ impl JobEndWatcher {
             loop {
                 let request = Request::Ended(open.clone());
                 let reply = request.send(&self.jobs.0.entities, &self.to, TIMEOUT);
-                let EndedJobsReply { jobs, has_more } = Box::pin(reply).await?;
+                let EndedJobsReply { jobs, has_more, .. } = Box::pin(reply).await?;
                 for EndedJob { number, job, is_dropped } in jobs {
                     open.retain(|other| *other != number);
                     let answer = job.map(|job| match job {

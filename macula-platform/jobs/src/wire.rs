@@ -74,7 +74,7 @@ pub(crate) enum Request {
     Get(u64),
     /// Changes a job by its number. The reply is false if there is no such job.
     ChangeOne(JobRepair, u64),
-    /// Asks which of some jobs have ended. The reply is an [`EndedJobsReply`].
+    /// Asks which of some jobs run or have ended. The reply is an [`EndedJobsReply`].
     Ended(Vec<u64>),
     /// The reply changes whenever a job ends. Nodes that await jobs follow this request.
     LastEnd,
@@ -175,7 +175,18 @@ pub(crate) struct EndedJobsReply {
     pub(crate) jobs: Vec<EndedJob>,
     /// True if further jobs have ended, for which the reply has no space.
     pub(crate) has_more: bool,
+    /// Those of the jobs that run; `None` from an owner that [does not tell](crate::compat::running_jobs).
+    #[serde(default)]
+    pub(crate) running: Option<Vec<RunningJob>>,
 }
+
+#[derive(Debug)]
+pub(crate) struct RunningJob {
+    pub(crate) number: u64,
+    /// Node of its worker.
+    pub(crate) node: Option<NodeId>,
+}
+encoded_as_tuple!(RunningJob: number, node);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EndedJob {

@@ -12,7 +12,7 @@ use crate::index::{groups, page_of, slot_of};
 use crate::limits::{AWAITED_JOBS_MAX, BATCH_LEN};
 use crate::rows::{self, DEAD, JobEntry, RESULT, decode_jobs};
 use crate::status::{JobState, StoredJob};
-use crate::wire::{EndedJob, EndedJobsReply, JobRepair};
+use crate::wire::{EndedJob, EndedJobsReply, JobRepair, RunningJob};
 
 /// Number of full pages of rows that one request reads in place of an incomplete index.
 const SEARCH_PAGES_MAX: usize = 4;
@@ -92,7 +92,7 @@ impl QueueStep for ChangeOneOperation {
     }
 }
 
-/// Returns those of some jobs that have ended. A job that waits or runs costs no read beside the index.
+/// Returns those of some jobs that run or have ended. A job that waits or runs costs no read beside the index.
 pub(super) fn ended(txn: &TxnReader<'_>, numbers: &[u64]) -> Result<EndedJobsReply, StepStop> {
     if numbers.len() > AWAITED_JOBS_MAX {
         let reason = format!("a request may ask for at most {AWAITED_JOBS_MAX} jobs");
@@ -101,11 +101,16 @@ pub(super) fn ended(txn: &TxnReader<'_>, numbers: &[u64]) -> Result<EndedJobsRep
     indexing::prefetch(txn, numbers.iter().copied().map(page_of))?;
 
     let mut reply = EndedJobsReply::default();
+    let mut running = Vec::new();
     let mut by_row = BTreeMap::<String, Vec<u64>>::new();
     for number in numbers.iter().copied() {
         match row_of(txn, number)? {
             Some(row) if row.starts_with(RESULT) || row.starts_with(DEAD) => {
                 by_row.entry(row).or_default().push(number);
+            }
+            Some(row) if row.starts_with(rows::READY) => {
+                let claim = txn.record.claim_to(rows::number_of(&row), number);
+                running.extend(claim.map(|(_, worker)| RunningJob { number, node: worker.node }));
             }
             Some(_) => {}
             None => {
@@ -114,6 +119,7 @@ pub(super) fn ended(txn: &TxnReader<'_>, numbers: &[u64]) -> Result<EndedJobsRep
             }
         }
     }
+    reply.running = Some(running);
     txn.prefetch(by_row.keys().take(ENDED_ROWS_MAX).cloned())?;
 
     let mut len = 0;

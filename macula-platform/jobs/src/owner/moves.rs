@@ -11,9 +11,10 @@ use macula_platform_entity::Error;
 use super::follow_up::{FreeOnce, FreeUnique, JoinKey, LeaveKey, SetAside, UnblockJobs};
 use super::step::{Progress, QueueRow, QueueStep, StepStop, TxnReader};
 use super::txn::{QueueTxn, ROW_KEY_LEN, row_len};
-use super::uniqueness;
 use super::view::TableRange;
 use super::window::ROW_LEN;
+use super::{inheritance, uniqueness};
+use crate::priority::Priority;
 use crate::rows::{self, JobEntry, JobOnceRow, KeyRow, decode_jobs};
 use crate::status::JobState;
 
@@ -36,6 +37,7 @@ pub(super) enum JoinedKey {
 pub(super) enum NextBlocked {
     /// The key has enough active jobs, or no blocked one.
     NotNeeded,
+    /// The jobs already have the priority that they inherit.
     Jobs(Vec<JobEntry>),
     Undecodable,
     /// An operator has deleted the job, and perhaps many after it. The next one has this number.
@@ -47,7 +49,7 @@ pub(super) enum NextBlocked {
 /// Row that a job joins when it is set aside.
 pub(super) enum AsideRow {
     /// The job gets a row of its own. `retakes_unique` is true if its key of `unique` is free again.
-    Own { retakes_unique: bool },
+    Own { retakes_unique: bool, priority: Priority },
     /// In a full store, a job must not need more space than before. So it joins the jobs in the shared row with this number.
     Shared { number: u64, jobs: Vec<JobEntry> },
 }
@@ -106,9 +108,10 @@ impl QueueStep for JoinKey {
 
         let is_next = row.first == row.end;
         if is_next && row.active < txn.record.options.per_key_max.max(1) {
-            row.active += 1;
-            txn.place(job);
+            inheritance::activate(txn, &mut row, job);
         } else {
+            row.note_blocked(row.end, job.priority);
+            inheritance::raise_for(txn, &row, job.priority);
             block(txn, &self.key, row.end, job);
             row.end += 1;
         }
@@ -154,7 +157,12 @@ impl QueueStep for UnblockJobs {
 
         let first = rows::blocked(key, row.first);
         Ok(match txn.get(&first, decode_jobs)? {
-            QueueRow::Found(jobs) => NextBlocked::Jobs(jobs),
+            QueueRow::Found(mut jobs) => {
+                for job in &mut jobs {
+                    job.priority = inheritance::inherited(txn, key, row, job.priority)?;
+                }
+                NextBlocked::Jobs(jobs)
+            }
             QueueRow::Undecodable => NextBlocked::Undecodable,
             QueueRow::Absent => {
                 // One read skips the whole gap.
@@ -175,19 +183,18 @@ impl QueueStep for UnblockJobs {
             }
             NextBlocked::Jobs(jobs) => {
                 txn.set_row(rows::blocked(key, row.first), None);
-                row.first += 1;
+                row.advance_to(row.first + 1);
                 for job in jobs {
-                    row.active += 1;
                     txn.record.count(JobState::Blocked, -1);
-                    txn.place(job);
+                    inheritance::activate(txn, row, job);
                 }
             }
             // The job counts as active where it is, so that no later one overtakes or overwrites it.
             NextBlocked::Undecodable => {
-                row.first += 1;
+                row.advance_to(row.first + 1);
                 row.active += 1;
             }
-            NextBlocked::Gap { end } => row.first = end,
+            NextBlocked::Gap { end } => row.advance_to(end),
         }
         Ok(Progress::Continue)
     }
@@ -198,6 +205,18 @@ impl SetAside {
     fn due_ms(&self, txn: &QueueTxn) -> Option<u64> {
         // The clock is rounded down, and a delay must not end early.
         self.delay_ms.map(|delay_ms| delay_ms.saturating_add(txn.now_ms() + 1))
+    }
+
+    fn read_own(&self, txn: &TxnReader<'_>) -> Result<AsideRow, StepStop> {
+        let is_dead = self.delay_ms.is_none();
+        if is_dead {
+            return Ok(AsideRow::Own { retakes_unique: false, priority: self.job.priority });
+        }
+
+        Ok(AsideRow::Own {
+            retakes_unique: uniqueness::may_retake(txn, &self.job)?,
+            priority: inheritance::inherited_by(txn, &self.job)?,
+        })
     }
 
     /// Returns the key of a shared row. Jobs can share a row only if they share its time. So the time is rounded up, by a step
@@ -214,8 +233,7 @@ impl QueueStep for SetAside {
 
     fn read(&self, txn: &TxnReader<'_>) -> Result<AsideRow, StepStop> {
         if !txn.saves_space() {
-            let retakes_unique = self.delay_ms.is_some() && uniqueness::may_retake(txn, &self.job)?;
-            return Ok(AsideRow::Own { retakes_unique });
+            return self.read_own(txn);
         }
 
         // Undecodable rows are passed over.
@@ -237,7 +255,8 @@ impl QueueStep for SetAside {
         }
 
         match row {
-            AsideRow::Own { retakes_unique } => {
+            AsideRow::Own { retakes_unique, priority } => {
+                job.priority = priority;
                 if retakes_unique {
                     uniqueness::retake(txn, &mut job);
                 }

@@ -15,9 +15,12 @@ use super::step::{Progress, QueueStep, StepStop, TxnReader};
 use super::txn::{QueueTxn, lower_to};
 use super::view::TableRange;
 use super::window::ReadyWindow;
-use super::{indexing, sections, senders};
+use super::{indexing, inheritance, sections, senders};
+use crate::priority::Priority;
 use crate::record::QueueRecord;
-use crate::rows::{self, JobDigest, JobEntry, JobOnceRow, KeyRow, decode, decode_jobs, encode};
+use crate::rows::{
+    self, ActiveJob, JobDigest, JobEntry, JobOnceRow, KeyRow, decode, decode_jobs, encode,
+};
 use crate::status::JobState;
 use crate::waits::RetryCount;
 use crate::wire::RebuildReply;
@@ -199,12 +202,14 @@ impl QueueSurvey {
         let derived = &mut self.keys.entry(key).or_default().derived;
         if state != JobState::Blocked {
             derived.active += 1;
+            derived.latest = Some(ActiveJob { job: job.id, priority: job.priority });
         } else if let Some(number) = rows::blocked_number(row) {
             // The rows of a key are read in the order of their numbers.
             if derived.first == derived.end {
                 derived.first = number;
             }
             derived.end = number.saturating_add(1);
+            derived.note_blocked(number, job.priority);
         }
     }
 
@@ -238,6 +243,11 @@ fn correct_key(txn: &mut QueueTxn, key: String, surveyed: SurveyedKey<KeyRow>) {
     let is_right = covers_blocked && stored.active == derived.active && stored.active > 0;
     if !is_right && txn.has_capacity() {
         let row = KeyRow { unknown: stored.unknown, ..derived };
+        if !row.high.is_empty() {
+            inheritance::raise_for(txn, &row, Priority::High);
+        } else if !row.normal.is_empty() {
+            inheritance::raise_for(txn, &row, Priority::Normal);
+        }
         txn.follow_up(UnblockJobs { key, row, active_max: 1 });
     }
 }

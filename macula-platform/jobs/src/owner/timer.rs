@@ -9,6 +9,7 @@ use macula_platform_entity::{Error, RowPage};
 use super::claims::{Recovery, recover_one};
 use super::erasure::{ErasureOperation, ErasureStep};
 use super::follow_up::PagePass;
+use super::inheritance::{RaiseOperation, RaiseStep};
 use super::step::{Progress, QueueStep, StepStop, TxnReader};
 use super::txn::{QueueTxn, lower_to};
 use super::view::TableRange;
@@ -78,12 +79,14 @@ pub(super) struct TimerOperation {
     paused_until: Option<Instant>,
     /// Stages that have not ended, in their order.
     stages: VecDeque<TimerStage>,
+    raise: RaiseOperation,
     erasure: ErasureOperation,
 }
 
 #[derive(Clone, Copy)]
 enum TimerStage {
     RecoverClaims,
+    Raise,
     Pass(PagePass),
     Erase,
 }
@@ -91,6 +94,7 @@ enum TimerStage {
 /// Next step of the reminder.
 pub(super) enum TimerStep {
     RecoverClaim,
+    Raise(Box<RaiseStep>),
     Pass(PagePass),
     Erase(Box<ErasureStep>),
     Finish,
@@ -105,6 +109,7 @@ impl TimerOperation {
         let stages = [
             TimerStage::RecoverClaims,
             TimerStage::Pass(PagePass::ReadyDelayed),
+            TimerStage::Raise,
             TimerStage::Pass(PagePass::CountRetries),
             TimerStage::Pass(PagePass::SearchStalls),
             TimerStage::Pass(PagePass::CollectSenders),
@@ -117,6 +122,7 @@ impl TimerOperation {
         Self {
             paused_until: is_early.then(|| now + EARLY_PAUSE),
             stages: stages.into(),
+            raise: RaiseOperation::default(),
             erasure: ErasureOperation::default(),
         }
     }
@@ -143,6 +149,7 @@ impl QueueStep for TimerOperation {
         Ok(match self.stages.front() {
             Some(TimerStage::RecoverClaims) => TimerStep::RecoverClaim,
             Some(TimerStage::Pass(pass)) => TimerStep::Pass(*pass),
+            Some(TimerStage::Raise) => TimerStep::Raise(Box::new(self.raise.read(txn)?)),
             Some(TimerStage::Erase) => TimerStep::Erase(Box::new(self.erasure.read(txn)?)),
             None => TimerStep::Finish,
         })
@@ -155,6 +162,7 @@ impl QueueStep for TimerOperation {
                 txn.follow_up(pass);
                 Progress::Done(())
             }
+            TimerStep::Raise(step) => self.raise.change(txn, *step)?,
             TimerStep::Erase(step) => self.erasure.change(txn, *step)?,
             TimerStep::Finish => {
                 removal::finish(txn);
@@ -262,6 +270,7 @@ pub(super) fn set_reminder(txn: &mut QueueTxn, next_count: Duration) -> Result<(
     let upkeep = [
         pass,
         census_ms,
+        (!record.outranked.is_empty()).then_some(now_ms),
         record.senders.cursor.is_some().then_some(now_ms),
         record.removal.as_ref().map(|removal| removal.until_ms),
         retention::due_ms(record, now_ms),

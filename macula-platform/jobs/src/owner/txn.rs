@@ -139,6 +139,14 @@ impl FoundJob {
         &self.job
     }
 
+    /// Returns the position of a blocked job among those of its key.
+    pub(super) fn blocked_number(&self) -> Option<u64> {
+        match &self.place {
+            JobPlace::Stored { state: JobState::Blocked, key, .. } => rows::blocked_number(key),
+            _ => None,
+        }
+    }
+
     pub(super) const fn state(&self) -> JobState {
         match &self.place {
             JobPlace::Stored { state, .. } => *state,

@@ -3,6 +3,7 @@
 //! A job has its key while it waits, so that its next attempt begins after each enqueue that it stands for. A job that stands
 //! for several producers, by `unique` or by `once`, belongs to no entity, whose deletion would take it from the others.
 
+use super::inheritance;
 use super::lookup::row_of;
 use super::sections::{ReadySection, lowest_priority};
 use super::step::{StepStop, TxnReader};
@@ -169,6 +170,10 @@ impl EarlierJobChange {
             }
             job.priority = priority.unwrap_or(job.priority);
         };
+
+        if found.state() == JobState::Blocked && priority.is_some() {
+            inheritance::review(txn, found.job().id);
+        }
 
         // The key of a ready row has the priority, and that of a delayed row has the time.
         let leaves_row = match found.state() {

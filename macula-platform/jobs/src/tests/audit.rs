@@ -198,6 +198,10 @@ impl Snapshot {
                 "no timer finds {first}: {record:?}"
             );
         }
+        require!(
+            record.outranked.is_empty() || record.timer_ms.is_some(),
+            "no timer raises the outranked jobs: {record:?}"
+        );
         for (key, job) in self.jobs(rows::READY) {
             let priority = match rows::number_of(key) >> 60 {
                 1 => Priority::High,

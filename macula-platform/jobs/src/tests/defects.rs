@@ -9,7 +9,7 @@ use crate::QueueBehavior;
 use crate::compat::CapabilityFlag;
 use crate::record::{JobClaim, QueueRecord};
 use crate::rows::{RESULT, decode, encode, job_id};
-use crate::wire::{AttemptEnd, EnqueueReply, PullReply, Request};
+use crate::wire::{AttemptEnd, EndedJobsReply, EnqueueReply, PullReply, Request};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QueueDefect {
@@ -152,6 +152,7 @@ impl EntityInstance for WatchedOwner {
     fn handle(&mut self, mut job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
             self.note_request(&job);
+            self.probe.lock().calls += usize::from(job.is_call());
             let defect = self.probe.lock().defect;
             if let Some(defect) = defect {
                 // A later attempt takes no further messages, which would miss the defect.
@@ -186,6 +187,10 @@ impl EntityInstance for WatchedOwner {
             let mut outcome = self.owner.handle(job).await?;
             if let Some(defect) = defect {
                 defect.change_outcome(&request, &mut outcome);
+            }
+            if self.probe.lock().omits_running && request.starts_with(b"\x81\xa5ended") {
+                let reply: EndedJobsReply = decode("a reply", &outcome.reply)?;
+                outcome.reply = encode(&EndedJobsReply { running: None, ..reply });
             }
             let Some(after) = &outcome.state else { return Ok(outcome) };
             let (after, mut seen) =

@@ -111,12 +111,12 @@ impl QueueInstance {
 
         let now = TokioClock.now();
         let overdue = self.owner.overdue_workers(now, turn.state.as_deref(), &request);
-        let without_hold = if overdue.is_empty() {
+        let without_lease = if overdue.is_empty() {
             BTreeSet::new()
         } else {
             Box::pin(WorkerLease::missing(&self.entities, overdue)).await
         };
-        self.owner.set_without_hold(without_hold);
+        self.owner.set_without_lease(without_lease);
 
         self.send(Event::Request(QueueRequest {
             queue,

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::limits::{PULL_INTERVAL, RUNNING_MAX};
 use crate::status::{JobPage, JobState};
-use crate::wire::{JobPull, PullReply, Request, RunningJob, TIMEOUT};
+use crate::wire::{ClaimedJob, JobPull, PullReply, Request, TIMEOUT};
 
 /// Time for which a parked call that has failed still delays the next pull.
 const FAILURE_DELAY: Duration = Duration::from_millis(250);
@@ -176,14 +176,14 @@ impl SeparateWaits {
 pub(crate) async fn running_jobs(
     entities: &EntityRuntime,
     queue: &EntityAddress,
-) -> Result<Vec<RunningJob>, Error> {
+) -> Result<Vec<ClaimedJob>, Error> {
     let mut running = Vec::new();
     let mut next = Some(String::new());
     while let Some(after) = next {
         let request = Request::List(JobState::Running, after, RUNNING_MAX);
         let page: JobPage = request.send(entities, queue, TIMEOUT).await?;
         let jobs = page.jobs.into_iter();
-        running.extend(jobs.map(|job| RunningJob { number: job.position.job, node: job.node }));
+        running.extend(jobs.map(|job| ClaimedJob { number: job.position.job, node: job.node }));
         next = page.next;
     }
     Ok(running)

@@ -28,7 +28,7 @@ pub(crate) type JobHandlerFn = Arc<
 /// Queue of the jobs `J`, for `Node::spawn_queue`.
 ///
 /// The handler, `while_running`, `concurrency_max`, `timeout` and `lease` are for this node. The other options are for the cluster. Each of
-/// them stays until a node sets or [unsets](Self::unset) it. If running nodes differ in one, that of the last start holds.
+/// them stays until a node sets or [unsets](Self::unset) it. If running nodes differ in one, that of the last start counts.
 ///
 #[cfg_attr(not(doctest), doc = include_str!("../doc/queue.md"))]
 ///
@@ -204,7 +204,7 @@ impl<J: Job> Queue<J> {
         self.with("running_max", |options| options.running_max = count)
     }
 
-    /// Sets the number of jobs of one key that have their turn at the same time. Only the default of 1 keeps their order.
+    /// Sets the number of jobs of one key that may be ready, run or be delayed at the same time. Only the default of 1 keeps their order.
     pub fn per_key_max(self, count: usize) -> Self {
         self.with("per_key_max", |options| options.per_key_max = count)
     }

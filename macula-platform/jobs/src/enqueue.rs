@@ -57,7 +57,7 @@ macro_rules! job_options {
             self
         }
 
-        /// Runs the job at a time at the earliest, by the clock of the queue's owner. With a delay too, the later one holds.
+        /// Runs the job at a time at the earliest, by the clock of the queue's owner. With a delay too, the later one counts.
         #[doc(alias = "scheduled_at")]
         pub fn at(mut self, time: SystemTime) -> Self {
             self.new.job.due_ms =
@@ -65,7 +65,7 @@ macro_rules! job_options {
             self
         }
 
-        /// Runs the job after the earlier ones with this key, also if those are delayed or fail. Keys take turns.
+        /// Runs the job after the earlier ones with this key, also if those are delayed or fail. Keys alternate.
         pub fn key(mut self, key: impl Into<String>) -> Self {
             self.new.job.key = Some(key.into());
             self

@@ -23,7 +23,7 @@ use crate::operator::QueueRef;
 use crate::rest::idle_request;
 use crate::rows::decode;
 use crate::status::{JobState, StoredJob};
-use crate::wire::{EndedJob, EndedJobsReply, IdleReply, Request, RunningJob, TIMEOUT};
+use crate::wire::{ClaimedJob, EndedJob, EndedJobsReply, IdleReply, Request, TIMEOUT};
 
 /// Shortest and longest time between two questions for a job. In between, it is a quarter of the time without news.
 const INTERVAL_MIN: Duration = Duration::from_millis(5);
@@ -293,7 +293,7 @@ impl StateWatcher {
             Some(running_jobs) => running_jobs,
             None => compat::running_jobs(&self.queue.jobs.0.entities, &self.to).await?,
         };
-        for RunningJob { number, node } in running_jobs {
+        for ClaimedJob { number, node } in running_jobs {
             states.entry(number).or_insert(Ok(FollowedState::Running(node)));
         }
         Ok(states)

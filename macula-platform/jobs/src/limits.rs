@@ -50,7 +50,7 @@ pub(crate) const SUSPECT_LOSSES: u32 = 3;
 /// Number of losses in a row that the return of their workers voids. A job with more may be what blocks these workers.
 pub(crate) const RETURNS_MAX: u32 = 20;
 
-/// Seconds of a worker's silence that an owner counts without a look for its hold. Healthy workers pull within that time.
+/// Seconds of a worker's silence that an owner counts without a look for its voter lease. Healthy workers pull within that time.
 pub(crate) const UNCHECKED_SILENCE_S: u64 = 2;
 
 /// Number of rows and messages from which a request begins no further step. A step writes at most 12, and a request 64.

@@ -215,7 +215,7 @@ fn next_batch(
         outboxes.remove(to);
         return None;
     }
-    // The latest deadline holds, so that no caller cuts the call of another one short.
+    // The latest deadline counts, so that no caller cuts the call of another one short.
     let timeout = deadline?.saturating_duration_since(now);
     Some(JobBatch { jobs: batch, is_wide: !size.rows_fit(to.id(), false), timeout })
 }

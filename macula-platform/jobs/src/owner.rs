@@ -81,7 +81,7 @@ use declaration::DeclarationTimes;
 use follow_up::FollowUp;
 use operation::QueueOperation;
 use standby::StandbyWorkers;
-use step::{Progress, StepRunner, StepStop};
+use step::{StepProgress, StepRunner, StepStop};
 use timer::SilenceCounter;
 use txn::{FinishedTxn, QueueTxn, ReportAccess, RequestFacts};
 pub(crate) use view::{QueueRows, TableRange};
@@ -275,7 +275,7 @@ impl QueueOwner {
         }
     }
 
-    /// Returns the workers whose holds a request needs. An activation has any once a second at most.
+    /// Returns the workers whose leases at the voters a request needs. An activation has any once a second at most.
     pub(crate) fn overdue_workers(
         &self,
         now: Instant,
@@ -307,9 +307,9 @@ impl QueueOwner {
         }
     }
 
-    /// Sets the workers that are known to have no hold, for the next request.
-    pub(crate) fn set_without_hold(&mut self, workers: BTreeSet<u64>) {
-        self.silence.without_hold = workers;
+    /// Sets the workers that are known to have no such lease, for the next request.
+    pub(crate) fn set_without_lease(&mut self, workers: BTreeSet<u64>) {
+        self.silence.without_lease = workers;
     }
 
     /// Finds the record with which a request begins.
@@ -480,8 +480,8 @@ impl QueueOwner {
     fn advance(&mut self, mut open: OpenQueueRequest, now: Instant) -> Result<(), Error> {
         self.output = loop {
             match self.step(&mut open, now) {
-                Ok(Progress::Continue) => {}
-                Ok(Progress::Done(reply)) => return self.commit(open, reply),
+                Ok(StepProgress::Continue) => {}
+                Ok(StepProgress::Done(reply)) => return self.commit(open, reply),
                 Err(StepStop::Failed(error)) => return Err(error),
                 Err(StepStop::Unprepared(preparation)) => {
                     operation::prepare(open.runner.change(), preparation);
@@ -502,7 +502,7 @@ impl QueueOwner {
         &mut self,
         open: &mut OpenQueueRequest,
         now: Instant,
-    ) -> Result<Progress<Bytes>, StepStop> {
+    ) -> Result<StepProgress<Bytes>, StepStop> {
         let runner = &mut open.runner;
         operation::complete_follow_ups(runner)?;
 
@@ -513,7 +513,9 @@ impl QueueOwner {
                 open.stage = QueueStage::Run(self.begin(open, request, now)?);
             }
             QueueStage::Run(operation) => {
-                if let Progress::Done(reply) = operation.step(runner, &mut self.declared, now)? {
+                if let StepProgress::Done(reply) =
+                    operation.step(runner, &mut self.declared, now)?
+                {
                     runner.change().flush();
                     open.stage = QueueStage::Reserve { reply };
                 }
@@ -535,9 +537,9 @@ impl QueueOwner {
                 txn.follow_up(FollowUp::WriteIndex);
                 open.stage = QueueStage::Commit { reply: mem::take(reply) };
             }
-            QueueStage::Commit { reply } => return Ok(Progress::Done(mem::take(reply))),
+            QueueStage::Commit { reply } => return Ok(StepProgress::Done(mem::take(reply))),
         }
-        Ok(Progress::Continue)
+        Ok(StepProgress::Continue)
     }
 
     /// Does the work with which each request begins, and returns its operation.

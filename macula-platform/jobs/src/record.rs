@@ -20,7 +20,7 @@ use crate::waits::{RetryCount, StallSearch};
 /// Number of parts of a rate's period whose starts are counted together.
 const RATE_STEPS: u64 = 32;
 
-/// Options that hold for the whole cluster.
+/// Options that apply to the whole cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct QueueOptions {
@@ -149,7 +149,7 @@ impl WorkerEntry {
         self.started_ms.retain(|serial, _| serials.contains(serial));
     }
 
-    /// Returns true if further seconds count only while the worker has no hold.
+    /// Returns true if further seconds count only while the worker has no lease at the voters.
     pub(crate) const fn is_overdue(&self) -> bool {
         self.silent_s >= UNCHECKED_SILENCE_S
     }

@@ -13,7 +13,7 @@ use crate::status::JobState::{self, Blocked, Dead, Delayed, Ready, Running};
 use crate::status::{JobPage, JobPosition, StoredJob};
 use crate::wire::{JobChangeReply, JobRepair, Request};
 
-/// States in the order of a change. Blocked jobs come first, because the end of another job would give them its turn.
+/// States in the order of a change. Blocked jobs come first, because the end of another job would unblock them.
 const STATES: [JobState; 5] = [Blocked, Delayed, Ready, Running, Dead];
 
 /// Number of jobs that one request reads, or names for a change.
@@ -47,7 +47,7 @@ impl QueueRef {
         self.select().state(state).retry().await
     }
 
-    /// Deletes the jobs with a state, and returns their number. The deletion of a job gives its key's turn to a blocked one.
+    /// Deletes the jobs with a state, and returns their number. The deletion of a job unblocks the next one of its key.
     ///
     /// [`Delayed`] includes the jobs that are scheduled for later. To delete only retries, use [`JobSelection::retrying`].
     pub async fn delete_all(&self, state: JobState) -> Result<u64, Error> {

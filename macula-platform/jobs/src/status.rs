@@ -65,7 +65,7 @@ pub struct QueueStatus {
     pub ready_since_ms: Option<u64>,
     /// Id of the blocked job that was due first. The owner searches for it about a minute after a change.
     pub longest_blocked: Option<String>,
-    /// Time from which that job waits only for its key's turn.
+    /// Time from which that job waits only for the earlier ones of its key.
     pub blocked_since_ms: Option<u64>,
     /// Time and error of the last job that a worker could not decode. Such a job is offered again within 72 s.
     pub undecodable: Option<(u64, String)>,

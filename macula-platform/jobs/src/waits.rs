@@ -55,7 +55,7 @@ pub(crate) struct StallSearch {
     pub(crate) found: Option<BlockedWait>,
 }
 
-/// Wait of a job for its key's turn. The longest wait is the least value.
+/// Wait of a job for the earlier ones of its key. The longest wait is the least value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct BlockedWait {
     pub(crate) since_ms: u64,

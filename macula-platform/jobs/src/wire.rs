@@ -177,16 +177,16 @@ pub(crate) struct EndedJobsReply {
     pub(crate) has_more: bool,
     /// Those of the jobs that run; `None` from an owner that [does not tell](crate::compat::running_jobs).
     #[serde(default)]
-    pub(crate) running: Option<Vec<RunningJob>>,
+    pub(crate) running: Option<Vec<ClaimedJob>>,
 }
 
 #[derive(Debug)]
-pub(crate) struct RunningJob {
+pub(crate) struct ClaimedJob {
     pub(crate) number: u64,
     /// Node of its worker.
     pub(crate) node: Option<NodeId>,
 }
-encoded_as_tuple!(RunningJob: number, node);
+encoded_as_tuple!(ClaimedJob: number, node);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct EndedJob {
@@ -369,9 +369,7 @@ impl JobRepair {
         match (self, state) {
             (_, JobState::Running) => Some("is running: cancel it, or try again after its attempt"),
             (_, JobState::Done | JobState::Cancelled) => Some("has ended"),
-            (Self::Retry, JobState::Ready | JobState::Blocked) => {
-                Some("already waits for its turn")
-            }
+            (Self::Retry, JobState::Ready | JobState::Blocked) => Some("already waits to start"),
             (Self::Retry, JobState::Dead) if has_report => {
                 Some("has reported its failure, so only its entity can enqueue it again")
             }

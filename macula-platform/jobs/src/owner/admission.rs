@@ -7,7 +7,7 @@ use macula_platform_entity::Error;
 
 use super::follow_up::SetAside;
 use super::lifecycle::admit;
-use super::step::{Progress, QueueRow, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, QueueRow, StepProgress, StepStop, TxnReader};
 use super::txn::{QueueTxn, ROW_KEY_LEN, lower_to};
 use super::uniqueness::{self, EarlierJobChange, JobSharing};
 use super::{cancellation, early_cancels, lookup};
@@ -179,7 +179,7 @@ impl EnqueueOperation {
     }
 }
 
-impl QueueStep for EnqueueOperation {
+impl OwnerStep for EnqueueOperation {
     /// `None` after the last job.
     type Read = Option<AdmissionStep>;
     type Reply = EnqueueReply;
@@ -203,14 +203,14 @@ impl QueueStep for EnqueueOperation {
         &mut self,
         txn: &mut QueueTxn,
         step: Self::Read,
-    ) -> Result<Progress<EnqueueReply>, Error> {
+    ) -> Result<StepProgress<EnqueueReply>, Error> {
         if let Some((new, step)) = self.undecided.pop_front().zip(step) {
             for row in step.expired_rows {
                 txn.set_row(row, None);
             }
             self.apply(txn, new, step.admission)?;
             self.index += 1;
-            return Ok(Progress::Continue);
+            return Ok(StepProgress::Continue);
         }
 
         // The reply to a message has no reader. After an error, the host delivers the message again.
@@ -219,7 +219,7 @@ impl QueueStep for EnqueueOperation {
         {
             return Err(self.reply.error(txn.name(), refused.index));
         }
-        Ok(Progress::Done(mem::take(&mut self.reply)))
+        Ok(StepProgress::Done(mem::take(&mut self.reply)))
     }
 }
 

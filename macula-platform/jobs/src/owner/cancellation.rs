@@ -6,7 +6,7 @@
 use macula_platform_entity::Error;
 
 use super::lookup::{LocatedJob, locate};
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::{FoundJob, QueueTxn};
 use super::{early_cancels, lifecycle};
 use crate::record::JobClaim;
@@ -31,7 +31,7 @@ pub(super) enum CancelledJob {
     Ended,
 }
 
-impl QueueStep for CancelOperation {
+impl OwnerStep for CancelOperation {
     type Read = CancelledJob;
     type Reply = bool;
 
@@ -58,7 +58,11 @@ impl QueueStep for CancelOperation {
         Ok(found.map(Box::new).map_or(CancelledJob::Ended, CancelledJob::Open))
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, job: CancelledJob) -> Result<Progress<bool>, Error> {
+    fn change(
+        &mut self,
+        txn: &mut QueueTxn,
+        job: CancelledJob,
+    ) -> Result<StepProgress<bool>, Error> {
         let is_open = matches!(job, CancelledJob::Open(_));
         match job {
             CancelledJob::Open(found) if found.state() == JobState::Running => {
@@ -73,7 +77,7 @@ impl QueueStep for CancelOperation {
             CancelledJob::MayArrive => early_cancels::mark(txn, self.job),
             CancelledJob::Ended => {}
         }
-        Ok(Progress::Done(is_open))
+        Ok(StepProgress::Done(is_open))
     }
 }
 

@@ -16,7 +16,7 @@ use super::lifecycle::{dead_letter, finish};
 use super::losses;
 use super::moves::prefetch_keys;
 use super::standby::{PullArrival, PullRivals};
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::QueueTxn;
 use super::window::{NextJob, ReadyWindow};
 use crate::history::{JobHistoryEntry, JobHistoryKind};
@@ -217,7 +217,7 @@ fn returned_claims(
     worker.claims.iter().copied().filter(is_returned).collect()
 }
 
-impl QueueStep for PullOperation {
+impl OwnerStep for PullOperation {
     /// The follow-ups of the results find their rows, which the read phase only fetches together.
     type Read = ();
     type Reply = PullReply;
@@ -229,7 +229,7 @@ impl QueueStep for PullOperation {
         }
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, (): ()) -> Result<Progress<PullReply>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, (): ()) -> Result<StepProgress<PullReply>, Error> {
         match &mut self.stage {
             PullStage::Settle { index } => {
                 if let Some((claim, result)) = self.pull.results.get(*index) {
@@ -265,25 +265,25 @@ impl QueueStep for PullOperation {
             PullStage::Reply => {
                 let reply = self.reply(txn);
                 txn.wakes.parking = self.parking(txn, &reply);
-                return Ok(Progress::Done(reply));
+                return Ok(StepProgress::Done(reply));
             }
         }
-        Ok(Progress::Continue)
+        Ok(StepProgress::Continue)
     }
 }
 
 /// Result of the search for a job whose worker is lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Recovery {
+pub(super) enum ClaimRecovery {
     Recovered,
     NoneLeft,
 }
 
 /// Takes back one job of a worker whose lease has ended.
-pub(super) fn recover_one(txn: &mut QueueTxn) -> Result<Recovery, Error> {
+pub(super) fn recover_one(txn: &mut QueueTxn) -> Result<ClaimRecovery, Error> {
     let mut lost = txn.record.workers.iter_mut().filter(|(_, worker)| worker.is_lost());
     let first = lost.find_map(|(id, worker)| Some((worker.claims.pop_first()?, *id, worker)));
-    let Some((claim, id, worker)) = first else { return Ok(Recovery::NoneLeft) };
+    let Some((claim, id, worker)) = first else { return Ok(ClaimRecovery::NoneLeft) };
     let pull = LastPull { worker: id, serial: worker.serial };
     let node = worker.node;
 
@@ -294,7 +294,7 @@ pub(super) fn recover_one(txn: &mut QueueTxn) -> Result<Recovery, Error> {
     } else {
         count_loss(txn, claim, pull, node)?;
     }
-    Ok(Recovery::Recovered)
+    Ok(ClaimRecovery::Recovered)
 }
 
 /// Counts a silent worker against its job.

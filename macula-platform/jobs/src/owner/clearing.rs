@@ -4,7 +4,7 @@ use macula_platform_entity::Error;
 
 use super::repair::{self, ChangeOperation, ChangeStep};
 use super::retention;
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::QueueTxn;
 use crate::status::{JobPage, JobState};
 use crate::wire::JobRepair;
@@ -54,7 +54,7 @@ impl ClearOperation {
     }
 }
 
-impl QueueStep for ClearOperation {
+impl OwnerStep for ClearOperation {
     type Read = ClearStep;
     type Reply = u64;
 
@@ -65,13 +65,13 @@ impl QueueStep for ClearOperation {
         }
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, step: ClearStep) -> Result<Progress<u64>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, step: ClearStep) -> Result<StepProgress<u64>, Error> {
         match step {
             ClearStep::Listed(page) => {
                 let jobs = page.jobs.into_iter().map(|job| job.position).collect();
                 self.change = ChangeOperation::new(JobRepair::Delete, jobs);
                 self.unlisted = None;
-                Ok(Progress::Continue)
+                Ok(StepProgress::Continue)
             }
             ClearStep::Change(step) => Ok(self.change.change(txn, step)?.map(|_| self.left_before)),
         }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use macula_platform_entity::Error;
 
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::ticks::{self, TickKeys, TickRules, advance_schedule};
 use super::txn::QueueTxn;
 use crate::limits::{SCHEDULES_MAX, ceil_ms};
@@ -70,7 +70,7 @@ enum StoredValueFate {
     GivesWay,
 }
 
-impl QueueStep for DeclareStep<'_> {
+impl OwnerStep for DeclareStep<'_> {
     type Read = TickKeys;
     type Reply = u64;
 
@@ -78,8 +78,8 @@ impl QueueStep for DeclareStep<'_> {
         ticks::read_keys(txn, self.declared)
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, keys: TickKeys) -> Result<Progress<u64>, Error> {
-        self.times.declare(txn, mem::take(self.declared), &keys, self.now).map(Progress::Done)
+    fn change(&mut self, txn: &mut QueueTxn, keys: TickKeys) -> Result<StepProgress<u64>, Error> {
+        self.times.declare(txn, mem::take(self.declared), &keys, self.now).map(StepProgress::Done)
     }
 }
 

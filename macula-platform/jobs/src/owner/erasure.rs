@@ -17,7 +17,7 @@ use macula_platform_entity::{
 use super::cancellation::notify_workers;
 use super::lifecycle::discard;
 use super::retention::{erase_results, erased_range};
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::{FoundJob, QueueTxn};
 use super::view::TableRange;
 use crate::record::{ErasedEntities, ErasurePhase, JobErasures, PrefixErasure, SenderErasure};
@@ -99,7 +99,7 @@ impl ErasureOperation {
         state: JobState,
         page: &RowPage,
         next: Option<String>,
-    ) -> Progress<()> {
+    ) -> StepProgress<()> {
         self.pages += 1;
         let mut has_running = false;
         for (key, value) in &page.rows {
@@ -113,20 +113,20 @@ impl ErasureOperation {
             }
         }
         if !self.found.is_empty() {
-            return Progress::Continue;
+            return StepProgress::Continue;
         }
 
         // A job keeps its claim until its attempt has ended, so that the next job of its key does not run beside it.
         if has_running {
             txn.record.erasures.waits_for_worker = true;
-            return Progress::Done(());
+            return StepProgress::Done(());
         }
         txn.record.erasures.cursor = next;
-        Progress::Continue
+        StepProgress::Continue
     }
 
     /// Ends the work of this request.
-    fn stop(&mut self, txn: &mut QueueTxn) -> Result<Progress<()>, Error> {
+    fn stop(&mut self, txn: &mut QueueTxn) -> Result<StepProgress<()>, Error> {
         if txn.record.erasures.is_empty() {
             txn.record.erasures = JobErasures::default();
         }
@@ -137,11 +137,11 @@ impl ErasureOperation {
         {
             send_receipt(txn, sender, ErasureReceipt { stamp, is_complete: false })?;
         }
-        Ok(Progress::Done(()))
+        Ok(StepProgress::Done(()))
     }
 }
 
-impl QueueStep for ErasureOperation {
+impl OwnerStep for ErasureOperation {
     type Read = ErasureStep;
     type Reply = ();
 
@@ -163,7 +163,7 @@ impl QueueStep for ErasureOperation {
         }
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, step: ErasureStep) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, step: ErasureStep) -> Result<StepProgress<()>, Error> {
         txn.record.erasures.waits_for_worker = false;
         match step {
             ErasureStep::Remove(found) => {
@@ -180,7 +180,7 @@ impl QueueStep for ErasureOperation {
                 txn.record.erasures.cursor = next.or_else(|| Some(rows::DEAD.to_owned()));
             }
             ErasureStep::Search { state, page, next } => {
-                if matches!(self.search(txn, state, &page, next), Progress::Done(())) {
+                if matches!(self.search(txn, state, &page, next), StepProgress::Done(())) {
                     return self.stop(txn);
                 }
             }
@@ -188,7 +188,7 @@ impl QueueStep for ErasureOperation {
             ErasureStep::Conclude => conclude(txn)?,
             ErasureStep::Stop => return self.stop(txn),
         }
-        Ok(Progress::Continue)
+        Ok(StepProgress::Continue)
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use macula_platform_entity::{Error, RowPage};
 
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::{QueueTxn, lower_to};
 use super::view::TableRange;
 use crate::index::{JobIndex, changed_page};
@@ -83,7 +83,7 @@ fn page_key(page: u64) -> String {
     rows::numbered(INDEX, page)
 }
 
-impl QueueStep for WriteIndex {
+impl OwnerStep for WriteIndex {
     type Read = Vec<StoredIndexPage>;
     type Reply = ();
 
@@ -95,7 +95,7 @@ impl QueueStep for WriteIndex {
         numbers().map(|number| Ok(StoredIndexPage { number, value: read(txn, number)? })).collect()
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, pages: Self::Read) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, pages: Self::Read) -> Result<StepProgress<()>, Error> {
         if txn.record.index.is_stale() {
             txn.record.index.changes.clear();
         }
@@ -105,7 +105,7 @@ impl QueueStep for WriteIndex {
         }
 
         trim_cache(&mut txn.record.index);
-        Ok(Progress::Done(()))
+        Ok(StepProgress::Done(()))
     }
 }
 
@@ -151,20 +151,20 @@ pub(super) fn build_range(txn: &QueueTxn) -> Option<TableRange> {
 }
 
 /// Handles these rows. A request goes on up to the end of the first page that has more rows behind it.
-pub(super) fn build(txn: &mut QueueTxn, page: &RowPage) -> Progress<()> {
+pub(super) fn build(txn: &mut QueueTxn, page: &RowPage) -> StepProgress<()> {
     let stop =
         if txn.record.index.is_stale() { delete_pages(txn, page) } else { add_rows(txn, page) };
     move_cursor(&mut txn.record.index.cursor, stop.or_else(|| rows::after_page(page)))
 }
 
 /// Moves the cursor of a pass to the next key of its table, which ends the work of this request, or else to the next table.
-pub(super) fn move_cursor(cursor: &mut Option<String>, next: Option<String>) -> Progress<()> {
+pub(super) fn move_cursor(cursor: &mut Option<String>, next: Option<String>) -> StepProgress<()> {
     if next.is_some() {
         *cursor = next;
-        return Progress::Done(());
+        return StepProgress::Done(());
     }
     *cursor = cursor.as_deref().and_then(next_table);
-    Progress::Continue
+    StepProgress::Continue
 }
 
 /// Returns the time at which the timer has to work on the index.

@@ -11,7 +11,7 @@
 use macula_platform_entity::Error;
 
 use super::lookup::{self, row_of};
-use super::step::{Progress, QueueRow, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, QueueRow, StepProgress, StepStop, TxnReader};
 use super::txn::{FoundJob, QueueTxn};
 use crate::priority::Priority;
 use crate::rows::{self, ActiveJob, JobEntry, KeyRow, decode_jobs};
@@ -107,7 +107,7 @@ pub(super) fn review(txn: &mut QueueTxn, job: u64) {
     }
 }
 
-impl QueueStep for RaiseOperation {
+impl OwnerStep for RaiseOperation {
     type Read = RaiseStep;
     type Reply = ();
 
@@ -137,9 +137,9 @@ impl QueueStep for RaiseOperation {
         }
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, step: RaiseStep) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, step: RaiseStep) -> Result<StepProgress<()>, Error> {
         if matches!(step, RaiseStep::Stop) {
-            return Ok(Progress::Done(()));
+            return Ok(StepProgress::Done(()));
         }
         txn.record.outranked.pop_first();
         self.seen += 1;
@@ -157,7 +157,7 @@ impl QueueStep for RaiseOperation {
             }
             RaiseStep::Skip | RaiseStep::Stop => {}
         }
-        Ok(Progress::Continue)
+        Ok(StepProgress::Continue)
     }
 }
 

@@ -6,13 +6,13 @@ use macula_platform_entity::{Error, RowPage};
 
 use super::indexing;
 use super::repair::{self, stored};
-use super::step::{Progress, QueueStep, ReadPreparation, StepStop, TxnReader};
+use super::step::{OwnerStep, ReadPreparation, StepProgress, StepStop, TxnReader};
 use super::txn::{FoundJob, QueueTxn, UnindexedJobs};
 use crate::index::{groups, page_of, slot_of};
 use crate::limits::{AWAITED_JOBS_MAX, BATCH_LEN};
 use crate::rows::{self, DEAD, JobEntry, RESULT, decode_jobs};
 use crate::status::{JobState, StoredJob};
-use crate::wire::{EndedJob, EndedJobsReply, JobRepair, RunningJob};
+use crate::wire::{ClaimedJob, EndedJob, EndedJobsReply, JobRepair};
 
 /// Number of full pages of rows that one request reads in place of an incomplete index.
 const SEARCH_PAGES_MAX: usize = 4;
@@ -67,7 +67,7 @@ pub(super) fn get(txn: &TxnReader<'_>, number: u64) -> Result<Option<StoredJob>,
     Ok(found.map(|found| shown(txn, found)))
 }
 
-impl QueueStep for ChangeOneOperation {
+impl OwnerStep for ChangeOneOperation {
     type Read = Option<FoundJob>;
     type Reply = bool;
 
@@ -85,10 +85,14 @@ impl QueueStep for ChangeOneOperation {
         txn.find_job(&row, self.number)
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, found: Self::Read) -> Result<Progress<bool>, Error> {
-        let Some(found) = found else { return Ok(Progress::Done(false)) };
+    fn change(
+        &mut self,
+        txn: &mut QueueTxn,
+        found: Self::Read,
+    ) -> Result<StepProgress<bool>, Error> {
+        let Some(found) = found else { return Ok(StepProgress::Done(false)) };
         repair::apply(txn, self.repair, found)?;
-        Ok(Progress::Done(true))
+        Ok(StepProgress::Done(true))
     }
 }
 
@@ -110,7 +114,7 @@ pub(super) fn ended(txn: &TxnReader<'_>, numbers: &[u64]) -> Result<EndedJobsRep
             }
             Some(row) if row.starts_with(rows::READY) => {
                 let claim = txn.record.claim_to(rows::number_of(&row), number);
-                running.extend(claim.map(|(_, worker)| RunningJob { number, node: worker.node }));
+                running.extend(claim.map(|(_, worker)| ClaimedJob { number, node: worker.node }));
             }
             Some(_) => {}
             None => {

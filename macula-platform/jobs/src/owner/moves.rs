@@ -9,7 +9,7 @@ use std::mem;
 use macula_platform_entity::Error;
 
 use super::follow_up::{FreeOnce, FreeUnique, JoinKey, LeaveKey, SetAside, UnblockJobs};
-use super::step::{Progress, QueueRow, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, QueueRow, StepProgress, StepStop, TxnReader};
 use super::txn::{QueueTxn, ROW_KEY_LEN, row_len};
 use super::view::TableRange;
 use super::window::ROW_LEN;
@@ -79,7 +79,7 @@ fn read_key(txn: &TxnReader<'_>, key: &str) -> Result<Option<KeyRow>, StepStop> 
     Ok(txn.get(&rows::key_row(key), KeyRow::decode)?.writable())
 }
 
-impl QueueStep for JoinKey {
+impl OwnerStep for JoinKey {
     type Read = JoinedKey;
     type Reply = ();
 
@@ -96,13 +96,13 @@ impl QueueStep for JoinKey {
         Ok(JoinedKey::Undecodable { free_number })
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, key: JoinedKey) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, key: JoinedKey) -> Result<StepProgress<()>, Error> {
         let job = mem::take(&mut self.job);
         let mut row = match key {
             JoinedKey::Known(row) => row,
             JoinedKey::Undecodable { free_number } => {
                 block(txn, &self.key, free_number, job);
-                return Ok(Progress::Done(()));
+                return Ok(StepProgress::Done(()));
             }
         };
 
@@ -116,7 +116,7 @@ impl QueueStep for JoinKey {
             row.end += 1;
         }
         txn.set_row(rows::key_row(&self.key), row.to_value());
-        Ok(Progress::Done(()))
+        Ok(StepProgress::Done(()))
     }
 }
 
@@ -125,7 +125,7 @@ fn block(txn: &mut QueueTxn, key: &str, number: u64, job: JobEntry) {
     txn.record.count(JobState::Blocked, 1);
 }
 
-impl QueueStep for LeaveKey {
+impl OwnerStep for LeaveKey {
     /// `None` if the row is undecodable. Then the next jobs stay blocked until a rebuild.
     type Read = Option<KeyRow>;
     type Reply = ();
@@ -134,18 +134,22 @@ impl QueueStep for LeaveKey {
         read_key(txn, &self.key)
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, row: Option<KeyRow>) -> Result<Progress<()>, Error> {
+    fn change(
+        &mut self,
+        txn: &mut QueueTxn,
+        row: Option<KeyRow>,
+    ) -> Result<StepProgress<()>, Error> {
         if let Some(mut row) = row {
             // A step may write only a few rows. So after a raise of the limit, each end adds just one active job.
             let active_max = txn.record.options.per_key_max.clamp(1, row.active + 1);
             row.active = row.active.saturating_sub(1);
             txn.follow_up_first(UnblockJobs { key: mem::take(&mut self.key), row, active_max });
         }
-        Ok(Progress::Done(()))
+        Ok(StepProgress::Done(()))
     }
 }
 
-impl QueueStep for UnblockJobs {
+impl OwnerStep for UnblockJobs {
     type Read = NextBlocked;
     type Reply = ();
 
@@ -174,12 +178,12 @@ impl QueueStep for UnblockJobs {
         })
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, next: NextBlocked) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, next: NextBlocked) -> Result<StepProgress<()>, Error> {
         let Self { key, row, .. } = self;
         match next {
             NextBlocked::NotNeeded => {
                 txn.set_row(rows::key_row(key), row.to_value());
-                return Ok(Progress::Done(()));
+                return Ok(StepProgress::Done(()));
             }
             NextBlocked::Jobs(jobs) => {
                 txn.set_row(rows::blocked(key, row.first), None);
@@ -196,7 +200,7 @@ impl QueueStep for UnblockJobs {
             }
             NextBlocked::Gap { end } => row.advance_to(end),
         }
-        Ok(Progress::Continue)
+        Ok(StepProgress::Continue)
     }
 }
 
@@ -227,7 +231,7 @@ impl SetAside {
     }
 }
 
-impl QueueStep for SetAside {
+impl OwnerStep for SetAside {
     type Read = AsideRow;
     type Reply = ();
 
@@ -246,7 +250,7 @@ impl QueueStep for SetAside {
         }
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, row: AsideRow) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, row: AsideRow) -> Result<StepProgress<()>, Error> {
         let due_ms = self.due_ms(txn);
         let mut job = mem::take(&mut self.job);
         job.due_ms = Some(due_ms.unwrap_or_else(|| txn.now_ms()));
@@ -276,7 +280,7 @@ impl QueueStep for SetAside {
                 join_aside(txn, key, jobs, job);
             }
         }
-        Ok(Progress::Done(()))
+        Ok(StepProgress::Done(()))
     }
 }
 
@@ -289,7 +293,7 @@ fn join_aside(txn: &mut QueueTxn, key: String, mut jobs: Vec<JobEntry>, job: Job
     txn.rewrite_jobs(key, &jobs);
 }
 
-impl QueueStep for FreeOnce {
+impl OwnerStep for FreeOnce {
     type Read = QueueRow<JobOnceRow>;
     type Reply = ();
 
@@ -297,18 +301,18 @@ impl QueueStep for FreeOnce {
         txn.get(&rows::once(&self.key), rows::decode)
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, row: Self::Read) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, row: Self::Read) -> Result<StepProgress<()>, Error> {
         if let QueueRow::Found(used) = row
             && used.job == self.job
         {
             txn.set_row(rows::once(&self.key), None);
             txn.set_row(rows::expiry(used.until_ms, &self.key), None);
         }
-        Ok(Progress::Done(()))
+        Ok(StepProgress::Done(()))
     }
 }
 
-impl QueueStep for FreeUnique {
+impl OwnerStep for FreeUnique {
     type Read = QueueRow<u64>;
     type Reply = ();
 
@@ -316,10 +320,10 @@ impl QueueStep for FreeUnique {
         txn.get(&rows::unique(&self.key), rows::decode)
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, row: Self::Read) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, row: Self::Read) -> Result<StepProgress<()>, Error> {
         if matches!(row, QueueRow::Found(job) if job == self.job) {
             txn.set_row(rows::unique(&self.key), None);
         }
-        Ok(Progress::Done(()))
+        Ok(StepProgress::Done(()))
     }
 }

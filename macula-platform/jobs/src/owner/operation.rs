@@ -18,7 +18,7 @@ use super::lookup::{self, ChangeOneOperation};
 use super::rebuild::RebuildOperation;
 use super::repair::{self, ChangeOperation};
 use super::retention;
-use super::step::{Progress, QueueStep, ReadPreparation, StepRunner, StepStop, TxnReader};
+use super::step::{OwnerStep, ReadPreparation, StepProgress, StepRunner, StepStop, TxnReader};
 use super::timer::TimerOperation;
 use super::txn::QueueTxn;
 use crate::compat;
@@ -122,7 +122,7 @@ impl QueueOperation {
         runner: &mut StepRunner,
         times: &mut DeclarationTimes,
         now: Instant,
-    ) -> Result<Progress<Bytes>, StepStop> {
+    ) -> Result<StepProgress<Bytes>, StepStop> {
         match self {
             Self::Enqueue(enqueue) => run(runner, enqueue),
             Self::Pull(pull) => run(runner, pull),
@@ -143,7 +143,7 @@ impl QueueOperation {
             Self::Purge => query(runner, |txn| Ok(retention::has_rows(&txn.record))),
             Self::Rebuild(rebuild) => run(runner, rebuild),
             Self::Erase(erasure) => run(runner, erasure),
-            Self::Done(reply) => Ok(Progress::Done(std::mem::take(reply))),
+            Self::Done(reply) => Ok(StepProgress::Done(std::mem::take(reply))),
         }
     }
 
@@ -159,8 +159,8 @@ impl QueueOperation {
 pub(super) fn complete_follow_ups(runner: &mut StepRunner) -> Result<(), StepStop> {
     while let Some(mut next) = runner.change().next_follow_up() {
         match follow_up_step(runner, &mut next) {
-            Ok(Progress::Done(())) => {}
-            Ok(Progress::Continue) => runner.change().follow_up_first(next),
+            Ok(StepProgress::Done(())) => {}
+            Ok(StepProgress::Continue) => runner.change().follow_up_first(next),
             Err(stop) => {
                 runner.change().follow_up_first(next);
                 return Err(stop);
@@ -170,7 +170,10 @@ pub(super) fn complete_follow_ups(runner: &mut StepRunner) -> Result<(), StepSto
     Ok(())
 }
 
-fn follow_up_step(runner: &mut StepRunner, work: &mut FollowUp) -> Result<Progress<()>, StepStop> {
+fn follow_up_step(
+    runner: &mut StepRunner,
+    work: &mut FollowUp,
+) -> Result<StepProgress<()>, StepStop> {
     match work {
         FollowUp::JoinKey(work) => runner.run(work),
         FollowUp::LeaveKey(work) => runner.run(work),
@@ -182,13 +185,13 @@ fn follow_up_step(runner: &mut StepRunner, work: &mut FollowUp) -> Result<Progre
         FollowUp::WriteIndex => runner.run(&mut WriteIndex),
         FollowUp::Flush => {
             runner.change().write_ready_rows();
-            Ok(Progress::Done(()))
+            Ok(StepProgress::Done(()))
         }
         FollowUp::ResetIndex => {
             let txn = runner.change();
             indexing::reset(&mut txn.record);
             txn.unindexed = None;
-            Ok(Progress::Done(()))
+            Ok(StepProgress::Done(()))
         }
     }
 }
@@ -204,14 +207,14 @@ pub(super) fn prepare(txn: &mut QueueTxn, preparation: ReadPreparation) {
 
 fn run(
     runner: &mut StepRunner,
-    work: &mut impl QueueStep<Reply: Serialize>,
-) -> Result<Progress<Bytes>, StepStop> {
+    work: &mut impl OwnerStep<Reply: Serialize>,
+) -> Result<StepProgress<Bytes>, StepStop> {
     Ok(runner.run(work)?.map(|reply| encode(&reply)))
 }
 
 fn query<T: Serialize>(
     runner: &mut StepRunner,
     read: impl Fn(&TxnReader<'_>) -> Result<T, StepStop>,
-) -> Result<Progress<Bytes>, StepStop> {
-    Ok(Progress::Done(encode(&runner.query(read)?)))
+) -> Result<StepProgress<Bytes>, StepStop> {
+    Ok(StepProgress::Done(encode(&runner.query(read)?)))
 }

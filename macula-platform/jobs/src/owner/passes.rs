@@ -3,12 +3,12 @@
 use macula_platform_entity::{Error, RowPage};
 
 use super::follow_up::PagePass;
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::QueueTxn;
 use super::{census, indexing, lookup, retention, senders, timer};
 use crate::rows::{DELAYED, EXPIRY};
 
-impl QueueStep for PagePass {
+impl OwnerStep for PagePass {
     /// `None` if the pass has no work.
     type Read = Option<RowPage>;
     type Reply = ();
@@ -34,8 +34,12 @@ impl QueueStep for PagePass {
         range.map(|range| txn.page(range)).transpose()
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, page: Option<RowPage>) -> Result<Progress<()>, Error> {
-        let Some(page) = page else { return Ok(Progress::Done(())) };
+    fn change(
+        &mut self,
+        txn: &mut QueueTxn,
+        page: Option<RowPage>,
+    ) -> Result<StepProgress<()>, Error> {
+        let Some(page) = page else { return Ok(StepProgress::Done(())) };
         match *self {
             Self::LoadWindow(section) => txn.extend_window(section, &page),
             Self::SearchUnindexed => lookup::add_unindexed(txn, &page),
@@ -48,6 +52,6 @@ impl QueueStep for PagePass {
             Self::SweepDead => retention::sweep_dead(txn, page),
             Self::BuildIndex => return Ok(indexing::build(txn, &page)),
         }
-        Ok(Progress::Done(()))
+        Ok(StepProgress::Done(()))
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use macula_platform_entity::{Error, RowPage};
 
 use super::follow_up::{PagePass, UnblockJobs};
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::{QueueTxn, lower_to};
 use super::view::TableRange;
 use super::window::ReadyWindow;
@@ -93,7 +93,7 @@ impl RebuildOperation {
     }
 }
 
-impl QueueStep for RebuildOperation {
+impl OwnerStep for RebuildOperation {
     /// Next page of the survey; `None` after the last one.
     type Read = Option<RowPage>;
     type Reply = RebuildReply;
@@ -108,7 +108,7 @@ impl QueueStep for RebuildOperation {
         &mut self,
         txn: &mut QueueTxn,
         page: Option<RowPage>,
-    ) -> Result<Progress<RebuildReply>, Error> {
+    ) -> Result<StepProgress<RebuildReply>, Error> {
         match &mut self.stage {
             RebuildStage::Survey { prefixes, from } => match page {
                 Some(page) => {
@@ -139,12 +139,12 @@ impl QueueStep for RebuildOperation {
                 let Some((key, row)) = self.survey.keys.pop_first() else {
                     // The index begins with the rest of the commit. The timer completes it.
                     txn.follow_up(PagePass::BuildIndex);
-                    return Ok(Progress::Done(self.reply(txn)));
+                    return Ok(StepProgress::Done(self.reply(txn)));
                 };
                 correct_key(txn, key, row);
             }
         }
-        Ok(Progress::Continue)
+        Ok(StepProgress::Continue)
     }
 }
 

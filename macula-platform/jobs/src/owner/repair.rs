@@ -4,7 +4,7 @@ use macula_platform_entity::Error;
 
 use super::lifecycle::{admit, cancel};
 use super::losses::LOST;
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::{FoundJob, QueueTxn};
 use super::view::TableRange;
 use super::{removal, retention};
@@ -153,7 +153,7 @@ impl ChangeOperation {
     }
 }
 
-impl QueueStep for ChangeOperation {
+impl OwnerStep for ChangeOperation {
     type Read = ChangeStep;
     type Reply = JobChangeReply;
 
@@ -174,17 +174,17 @@ impl QueueStep for ChangeOperation {
         &mut self,
         txn: &mut QueueTxn,
         step: ChangeStep,
-    ) -> Result<Progress<JobChangeReply>, Error> {
+    ) -> Result<StepProgress<JobChangeReply>, Error> {
         match step {
             ChangeStep::Apply(found) => {
                 apply(txn, self.repair, *found)?;
                 self.progress.changed += 1;
             }
             ChangeStep::Skip => {}
-            ChangeStep::End => return Ok(Progress::Done(self.progress)),
+            ChangeStep::End => return Ok(StepProgress::Done(self.progress)),
         }
         self.progress.seen += 1;
-        Ok(Progress::Continue)
+        Ok(StepProgress::Continue)
     }
 }
 

@@ -6,7 +6,7 @@
 use macula_platform_entity::RowPage;
 
 use super::indexing;
-use super::step::Progress;
+use super::step::StepProgress;
 use super::txn::QueueTxn;
 use crate::record::{QueueRecord, QueueSenders};
 use crate::rows::{self, RESULT, decode_jobs};
@@ -24,7 +24,7 @@ pub(super) fn reset(record: &mut QueueRecord) {
 }
 
 /// Notes the senders of a page. A request goes on up to the end of the first page that has more rows behind it.
-pub(super) fn collect(txn: &mut QueueTxn, page: &RowPage) -> Progress<()> {
+pub(super) fn collect(txn: &mut QueueTxn, page: &RowPage) -> StepProgress<()> {
     for (row, value) in &page.rows {
         let jobs = txn.decode(row, value, decode_jobs).unwrap_or_default();
         txn.note_senders(&jobs);

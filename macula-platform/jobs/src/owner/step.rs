@@ -17,7 +17,7 @@ use crate::rows::{self, INDEX, JobEntry, decode_jobs};
 use crate::status::JobState;
 
 /// Work that proceeds in steps, and keeps its progress between them.
-pub(super) trait QueueStep {
+pub(super) trait OwnerStep {
     /// Findings of the read phase, from which the change follows.
     type Read;
     type Reply;
@@ -29,12 +29,12 @@ pub(super) trait QueueStep {
         &mut self,
         txn: &mut QueueTxn,
         read: Self::Read,
-    ) -> Result<Progress<Self::Reply>, Error>;
+    ) -> Result<StepProgress<Self::Reply>, Error>;
 }
 
 /// State of some work after one of its steps.
 #[must_use]
-pub(super) enum Progress<T> {
+pub(super) enum StepProgress<T> {
     Continue,
     Done(T),
 }
@@ -87,11 +87,11 @@ pub(super) struct TxnReader<'a> {
     undecodable: RefCell<Vec<(String, Error)>>,
 }
 
-impl<T> Progress<T> {
-    pub(super) fn map<U>(self, map: impl FnOnce(T) -> U) -> Progress<U> {
+impl<T> StepProgress<T> {
+    pub(super) fn map<U>(self, map: impl FnOnce(T) -> U) -> StepProgress<U> {
         match self {
-            Self::Continue => Progress::Continue,
-            Self::Done(reply) => Progress::Done(map(reply)),
+            Self::Continue => StepProgress::Continue,
+            Self::Done(reply) => StepProgress::Done(map(reply)),
         }
     }
 }
@@ -119,10 +119,10 @@ impl StepRunner {
     }
 
     /// Does the next step of some work.
-    pub(super) fn run<S: QueueStep>(
+    pub(super) fn run<S: OwnerStep>(
         &mut self,
         work: &mut S,
-    ) -> Result<Progress<S::Reply>, StepStop> {
+    ) -> Result<StepProgress<S::Reply>, StepStop> {
         let read = self.query(|txn| work.read(txn))?;
         Ok(work.change(&mut self.txn, read)?)
     }

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use macula_platform_entity::{Error, RowPage};
 
-use super::claims::{Recovery, recover_one};
+use super::claims::{ClaimRecovery, recover_one};
 use super::erasure::{ErasureOperation, ErasureStep};
 use super::follow_up::PagePass;
 use super::inheritance::{RaiseOperation, RaiseStep};
-use super::step::{Progress, QueueStep, StepStop, TxnReader};
+use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::{QueueTxn, lower_to};
 use super::view::TableRange;
 use super::{census, early_cancels, indexing, removal, retention};
@@ -31,8 +31,8 @@ const AT_ONCE_MS: u64 = 1;
 pub(super) struct SilenceCounter {
     /// Time of the last count; `None` before the first request of an activation.
     counted_at: Option<Instant>,
-    /// Workers for which the current request has read that they have no hold.
-    pub(super) without_hold: BTreeSet<u64>,
+    /// Workers for which the current request has read that they have no lease at the voters.
+    pub(super) without_lease: BTreeSet<u64>,
 }
 
 impl SilenceCounter {
@@ -41,7 +41,7 @@ impl SilenceCounter {
         self.counted_at.is_none_or(|counted_at| now >= counted_at + SECOND)
     }
 
-    /// Counts a second against each worker, if one has passed. An overdue worker is spared if it may have a hold.
+    /// Counts a second against each worker, if one has passed. An overdue worker is spared if it may have a lease at the voters.
     ///
     /// A longer gap counts as one second too, because workers could not reach an owner that did not run.
     pub(super) fn count(&mut self, txn: &mut QueueTxn, now: Instant) {
@@ -58,7 +58,7 @@ impl SilenceCounter {
             *counted_at = now;
             counted_ms = txn.now_ms();
             for (id, worker) in &mut txn.record.workers {
-                if !worker.is_overdue() || self.without_hold.contains(id) {
+                if !worker.is_overdue() || self.without_lease.contains(id) {
                     worker.silent_s += 1;
                 }
             }
@@ -141,7 +141,7 @@ impl TimerOperation {
     }
 }
 
-impl QueueStep for TimerOperation {
+impl OwnerStep for TimerOperation {
     type Read = TimerStep;
     type Reply = ();
 
@@ -155,34 +155,34 @@ impl QueueStep for TimerOperation {
         })
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, step: TimerStep) -> Result<Progress<()>, Error> {
+    fn change(&mut self, txn: &mut QueueTxn, step: TimerStep) -> Result<StepProgress<()>, Error> {
         let stage = match step {
             TimerStep::RecoverClaim => recover_claim(txn)?,
             TimerStep::Pass(pass) => {
                 txn.follow_up(pass);
-                Progress::Done(())
+                StepProgress::Done(())
             }
             TimerStep::Raise(step) => self.raise.change(txn, *step)?,
             TimerStep::Erase(step) => self.erasure.change(txn, *step)?,
             TimerStep::Finish => {
                 removal::finish(txn);
-                return Ok(Progress::Done(()));
+                return Ok(StepProgress::Done(()));
             }
         };
 
-        if matches!(stage, Progress::Done(())) {
+        if matches!(stage, StepProgress::Done(())) {
             self.stages.pop_front();
         }
-        Ok(Progress::Continue)
+        Ok(StepProgress::Continue)
     }
 }
 
-fn recover_claim(txn: &mut QueueTxn) -> Result<Progress<()>, Error> {
-    if txn.has_capacity() && recover_one(txn)? == Recovery::Recovered {
-        return Ok(Progress::Continue);
+fn recover_claim(txn: &mut QueueTxn) -> Result<StepProgress<()>, Error> {
+    if txn.has_capacity() && recover_one(txn)? == ClaimRecovery::Recovered {
+        return Ok(StepProgress::Continue);
     }
     txn.record.remove_idle_workers();
-    Ok(Progress::Done(()))
+    Ok(StepProgress::Done(()))
 }
 
 /// Returns the rows from the cursor of a table that is ordered by time, if the first one is due.

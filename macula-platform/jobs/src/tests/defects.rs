@@ -23,7 +23,7 @@ pub(super) enum QueueDefect {
     ShortensLease,
     /// A job that has snoozed counts as done.
     DropsSnoozed,
-    /// A delayed job does not hold its key's turn.
+    /// A delayed job does not stay active for its key.
     DelaysWithoutKey,
     /// A delay is rounded down to seconds.
     RoundsDelayDown,
@@ -152,7 +152,6 @@ impl EntityInstance for WatchedOwner {
     fn handle(&mut self, mut job: EntityTurn) -> BoxedFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
             self.note_request(&job);
-            self.probe.lock().calls += usize::from(job.is_call());
             let defect = self.probe.lock().defect;
             if let Some(defect) = defect {
                 // A later attempt takes no further messages, which would miss the defect.
@@ -214,7 +213,7 @@ impl EntityInstance for WatchedOwner {
                         if is_inherited {
                             continue;
                         }
-                        // The owner reads the clock only after it has asked for the holds of silent workers.
+                        // The owner reads the clock only after it has asked for the voter leases of silent workers.
                         let claimed_ms =
                             worker.started_ms[&claim.serial].min(wall_ms()).max(now_ms);
                         seen.claimed_ms.insert(job_id(queue.id(), claim.job), claimed_ms);

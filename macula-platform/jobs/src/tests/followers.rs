@@ -23,9 +23,9 @@ fn follow(followers: &mut JoinSet<bool>, jobs: &Jobs, ids: &[String]) {
 /// Returns the number of the calls to the queue in the measured time, and leaves only the reads of that time counted.
 async fn count_calls(cluster: &JobCluster) -> usize {
     cluster.take_rows_read();
-    cluster.nodes.probe.lock().calls = 0;
+    cluster.nodes.probe.lock().calls = Some(Vec::new());
     sleep(MEASURED).await;
-    cluster.nodes.probe.lock().calls
+    cluster.nodes.probe.lock().calls.take().unwrap().len()
 }
 
 /// Starts a job that runs for an hour, and adds jobs that are ready, delayed and blocked. Returns the ids of the latter.
@@ -58,7 +58,7 @@ async fn followers_of_waiting_jobs_share_their_requests_on_each_node() {
         sleep(MEASURED).await;
 
         // Each node looks for a rest, asks for the jobs, and lists those that an earlier owner runs.
-        let calls = count_calls(&cluster).await - usual_calls;
+        let calls = count_calls(&cluster).await.saturating_sub(usual_calls);
         let reads = cluster.take_rows_read().saturating_sub(usual_reads);
         assert!(calls <= 2 * 3 * 11, "the followers have made {calls} calls");
         assert!(omits_running || reads < 10, "the followers have caused {reads} reads");

@@ -97,8 +97,6 @@ pub(super) struct Observations {
     pub(super) calls: Option<Vec<Bytes>>,
     /// Number of the requests for awaited jobs.
     pub(super) questions: usize,
-    /// Number of all calls to queues.
-    pub(super) calls: usize,
     /// True if owners do not tell which jobs run, as in release 0.4.0.
     pub(super) omits_running: bool,
     /// True once an owner has met a full store, or has had more results than it keeps.

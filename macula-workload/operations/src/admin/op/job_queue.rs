@@ -48,7 +48,7 @@ pub struct QueueFields {
     pub bytes_max: u64,
     /// Time for which the next ready job has waited for a worker, in seconds.
     pub backlog_s: Option<u64>,
-    /// Longest time for which a due job has waited for its key's turn, in seconds.
+    /// Longest time for which a due job has waited for the earlier ones of its key, in seconds.
     pub blocked_s: Option<u64>,
     pub schedules: Vec<ScheduleFields>,
     /// Options for the whole queue.

@@ -82,7 +82,8 @@ fn documents_name_existing_files_and_tests() {
     let (mut violations, mut functions) = (Vec::new(), 0);
     // Another test reads the files and functions that threats.md names.
     let is_checked = |path: &PathBuf| {
-        let is_manual = path.starts_with(top().join("docs")) || path.ends_with("README.md");
+        let is_manual = path.starts_with(top().join("docs"))
+            || ["README.md", "DESIGN.md"].iter().any(|name| path.ends_with(name));
         is_manual && !path.ends_with("threats.md")
     };
     for document in documents().into_iter().filter(is_checked) {

@@ -18,7 +18,7 @@ use macula_tests::sources::{Source, none, sources, top};
 const CODE_LINES_MAX: usize = 800;
 
 /// Modules without IO, clock, `async` and randomness of their own.
-const PURE_MODULES: [&str; 53] = [
+const PURE_MODULES: [&str; 54] = [
     "macula-workload/gateway/src/proto.rs",
     "macula-platform/store/src/consensus/joining/decision.rs",
     "macula-platform/store/src/consensus/joining/proto.rs",
@@ -60,6 +60,7 @@ const PURE_MODULES: [&str; 53] = [
     "macula-platform/crdt/src/replication",
     "macula-platform/crdt/src/types",
     "macula-platform/store/src/election/proto",
+    "macula-platform/entity/src/draft",
     "macula-platform/entity/src/proto",
     "macula-platform/entity/src/rows/record.rs",
     "macula-platform/entity/src/rows/upkeep.rs",

@@ -31,6 +31,10 @@ use crate::signal::{AttemptPhase, AttemptSignal};
 use crate::wire::{JobPull, PullReply, QueueDeclaration, Request, TIMEOUT};
 use crate::worker_lease::WorkerLease;
 
+/// Problem of a worker that has [deferred](crate::deferred) results.
+const DEFERRAL_REASON: &str = "the store has no space for the reports of jobs, so their results wait on this node: \
+    raise the quota or delete data";
+
 /// Time after which a suspect that still runs no longer keeps other suspects from its node.
 const SUSPECT_TRIAL: Duration = Duration::from_secs(600);
 
@@ -130,12 +134,19 @@ impl QueueLink {
             *saves_space = true;
             reply = request.send(&self.jobs.0.entities, queue, limit).await;
         }
+        if let (Err(Error::Full(_)), Request::Pull(pull)) = (&reply, &mut *request)
+            && !pull.defers_reports
+        {
+            pull.defers_reports = true;
+            reply = request.send(&self.jobs.0.entities, queue, limit).await;
+        }
 
         self.jobs.0.local.send_if_modified(|all| {
             let Some(local) = all.get_mut(&self.name) else { return false };
             let error = reply.as_ref().err().cloned();
-            if matches!(request, Request::Pull(_)) {
-                local.pull_error = error;
+            if let Request::Pull(pull) = &*request {
+                let deferral = || Error::Full(DEFERRAL_REASON.to_owned());
+                local.pull_error = error.or_else(|| pull.defers_reports.then(deferral));
             } else {
                 local.declare_error = error;
             }

@@ -29,6 +29,7 @@ mod client;
 mod compat;
 mod config;
 mod cron;
+mod deferred;
 mod dependency;
 mod encoding;
 mod enqueue;

@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //!
-//! 1. A claim is in `running` or in `results`, never in both. Each pull names all of them, and so gives back any other claim.
+//! 1. A claim is in one of `running`, `results` and `deferred`. Each pull names all of them, and so gives back any other claim.
 //! 2. No owner takes a claim back before [`Timer::Lease`]. At that time the running jobs are cancelled.
 //! 3. A result is sent until a reply has closed its claim.
 //! 4. Each [`Output::Run`] takes a slot, and only [`Input::Freed`] returns it.
@@ -39,6 +39,7 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
 use macula_platform_entity::Error;
 
+use crate::deferred::{DEFERRAL, DeferredResults};
 use crate::limits::{PULL_INTERVAL, RESULTS_LEN, STANDBY_TTL, UNCHECKED_SILENCE_S, ceil_ms};
 use crate::record::JobClaim;
 use crate::rows::JobEntry;
@@ -130,6 +131,8 @@ enum Timer {
     /// A stop gives back the jobs whose handlers have not ended.
     Abandon,
     Declare,
+    /// The deferred results are sent again.
+    Deferral,
     Pull,
     /// The reply to a waiting pull is late.
     Late,
@@ -217,6 +220,7 @@ pub(crate) struct JobPuller {
     open_claims: usize,
     running: BTreeMap<JobClaim, ClaimState>,
     results: BTreeMap<JobClaim, AttemptEnd>,
+    deferred: DeferredResults,
     /// Time at which the last attempt has ended.
     ended_at: Option<Instant>,
     voter_lease: VoterLeaseProgress,
@@ -259,7 +263,7 @@ impl JobPuller {
     }
 
     fn free_slots(&self) -> usize {
-        if self.takes_jobs() { self.slots } else { 0 }
+        if self.takes_jobs() && !self.deferred.is_full() { self.slots } else { 0 }
     }
 
     fn load(&self) -> PullerLoad {
@@ -267,7 +271,8 @@ impl JobPuller {
     }
 
     fn has_work(&self) -> bool {
-        self.has_claims() || !self.running.is_empty() || !self.results.is_empty()
+        let has_results = !self.results.is_empty() || !self.deferred.is_empty();
+        self.has_claims() || !self.running.is_empty() || has_results
     }
 
     /// Returns true if the owner may count on free slots of this worker, and reserve jobs for them.
@@ -329,11 +334,11 @@ impl JobPuller {
     /// Returns the time for which the next pull may wait at the owner.
     fn allowed_wait(&self, now: Instant, pull: &JobPull) -> Duration {
         let awaits_news = if self.running.is_empty() {
-            // The claims that the pull only names have results, which the next pull has to bring.
-            pull.slots > 0 && pull.held.is_empty()
+            // The claims that the pull only names have results. Unless those are deferred, the next pull has to bring them.
+            (pull.slots > 0 || pull.defers_reports) && pull.held.len() == self.deferred.len()
         } else {
             // Invariant 6: the owner has no claim whose attempt has ended.
-            self.results.is_empty() && self.open_claims <= self.running.len()
+            self.results.is_empty() && self.open_claims <= self.running.len() + self.deferred.len()
         };
         // At the start and after a failure, the worker has to learn soon whether the queue responds.
         let has_contact = match self.progress {
@@ -355,7 +360,7 @@ impl JobPuller {
     /// Returns the next pull, with the whole state of the worker.
     fn describe(&self) -> JobPull {
         // Results that do not fit into this pull are only named, so that their claims last.
-        let mut held = Vec::from_iter(self.running.keys().copied());
+        let mut held = Vec::from_iter(self.running.keys().copied().chain(self.deferred.claims()));
         let mut results = Vec::new();
         let mut len = 0;
         for (claim, result) in &self.results {
@@ -377,7 +382,8 @@ impl JobPuller {
             results,
             // Each unsent result counts against the slots, so that results do not pile up behind new claims.
             slots: self.free_slots().saturating_sub(unsent_results),
-            ending: ending.map(|(claim, _)| *claim).collect(),
+            ending: ending.map(|(claim, _)| *claim).chain(self.deferred.claims()).collect(),
+            defers_reports: !self.deferred.is_empty(),
             replaces: self.awaits_reply().then_some(self.serial),
             ..JobPull::default()
         }
@@ -429,6 +435,7 @@ impl JobPuller {
         self.open_claims = sent.claims.saturating_sub(reply.closed.len()) + reply.jobs.len();
         self.renew_lease(now, sent);
         self.close(&reply.closed);
+        self.defer(now, &reply.deferred);
         let unknown_claims = self.revoke(&reply.revoked);
 
         // The next pull gives back the jobs that do not start.
@@ -458,6 +465,7 @@ impl JobPuller {
     fn close(&mut self, closed: &[JobClaim]) {
         for claim in closed {
             self.results.remove(claim);
+            self.deferred.remove(*claim);
             if let Some(state) = self.running.get_mut(claim) {
                 *state = ClaimState::Closed;
                 let cause = "the queue has taken the job back";
@@ -466,11 +474,24 @@ impl JobPuller {
         }
     }
 
+    /// Keeps results out of the next pulls, because the store has no space for their reports.
+    fn defer(&mut self, now: Instant, claims: &[JobClaim]) {
+        for claim in claims {
+            // A claim without a result is that of a cancelled job which the pull has given back.
+            let result = self.results.remove(claim).unwrap_or(AttemptEnd::Lost);
+            self.deferred.insert(*claim, result);
+        }
+        if !self.deferred.is_empty() && self.timers.get(Timer::Deferral).is_none() {
+            self.timers.set(Timer::Deferral, now + DEFERRAL);
+        }
+    }
+
     /// Ends the attempts of revoked claims. Returns the number of those without an attempt, which the next pull has to end.
     fn revoke(&mut self, revoked: &BTreeSet<JobClaim>) -> usize {
         let mut without_attempt = 0;
         for claim in revoked {
             match self.running.get_mut(claim) {
+                None if self.deferred.contains(*claim) => {}
                 None => without_attempt += 1,
                 Some(ClaimState::Revoked | ClaimState::Closed) => {}
                 Some(state) => {
@@ -540,7 +561,8 @@ impl JobPuller {
 
     fn request_voter_lease(&mut self, now: Instant) {
         // The job of a cancelled attempt loses nothing if another worker takes it.
-        let has_result = self.results.values().any(|end| !matches!(end, AttemptEnd::Lost));
+        let has_result = self.results.values().any(|end| !matches!(end, AttemptEnd::Lost))
+            || !self.deferred.is_empty();
         let has_recent_result =
             has_result && self.ended_at.is_some_and(|at| now < at + RESULT_LEASE_MAX);
         let has_work = !self.running.is_empty() || has_recent_result;
@@ -647,6 +669,10 @@ impl Machine for JobPuller {
                 Timer::Lease => self.end_lease(),
                 Timer::VoterLease => self.request_voter_lease(now),
                 Timer::Declare => self.outputs.push_back(Output::Declare),
+                Timer::Deferral => {
+                    self.results.extend(self.deferred.take_all());
+                    self.pull_by(now);
+                }
                 Timer::Pull | Timer::Late => self.pull(now),
                 Timer::Abandon => {
                     self.running.clear();

@@ -263,7 +263,7 @@ pub(crate) struct JobPull {
     /// Time for which the owner keeps a reply back that has no [news](PullReply::has_news).
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) wait_ms: u64,
-    /// Claims among `held` of which the worker knows that they are revoked or closed.
+    /// Claims among `held` of which the worker knows that they are revoked or closed, or whose results are deferred.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) ending: BTreeSet<JobClaim>,
     /// Serial of the waiting pull whose reply the worker will ignore. This pull gets its jobs.
@@ -274,6 +274,9 @@ pub(crate) struct JobPull {
     pub(crate) node: Option<NodeId>,
     /// True if a quota has just refused this request. Then the owner stores the results as in a full store.
     pub(crate) saves_space: bool,
+    /// True if the store has lately refused reports. Then the owner [defers](crate::deferred) the results of jobs with a report.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) defers_reports: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -291,6 +294,9 @@ pub(crate) struct PullReply {
     /// Claims whose attempts have to end, and which last until then.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) revoked: BTreeSet<JobClaim>,
+    /// Claims whose results the owner has not stored, because the pull defers reports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) deferred: Vec<JobClaim>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -48,6 +48,8 @@ pub(super) struct PullOperation {
     pull: JobPull,
     /// Claims that the pull names. After the results, only those are left that the worker no longer has.
     closed: BTreeSet<JobClaim>,
+    /// Claims whose results wait for space in the store.
+    deferred: Vec<JobClaim>,
     stage: PullStage,
     pub(super) rivals: PullRivals,
 }
@@ -109,13 +111,14 @@ impl PullOperation {
     }
 
     fn new(pull: JobPull, closed: BTreeSet<JobClaim>, stage: PullStage) -> Self {
-        Self { pull, closed, stage, rivals: PullRivals::default() }
+        Self { pull, closed, deferred: Vec::new(), stage, rivals: PullRivals::default() }
     }
 
     fn choose(&self, txn: &mut QueueTxn) -> PullStage {
-        // Results that wait must not pile up behind new claims.
+        // Results that wait must not pile up behind new claims. The worker itself limits the deferred ones.
         let open = &worker_of(txn, &self.pull).claims;
-        let unsettled = self.pull.results.iter().filter(|(claim, _)| open.contains(claim)).count();
+        let unstored = self.pull.results.iter().filter(|(claim, _)| open.contains(claim)).count();
+        let unsettled = unstored - self.deferred.len();
         let reserved =
             Vec::from_iter(open.iter().copied().filter(|it| it.serial == self.pull.serial));
         let slots = self.pull.slots.saturating_sub(unsettled + reserved.len());
@@ -174,7 +177,14 @@ impl PullOperation {
             && txn.window.unclaimed().next().is_some()
             && txn.record.capacity(txn.now_ms()) > 0;
         let pause = if leaves_jobs { self.rivals.pause() } else { None };
-        PullReply { closed, jobs, pause_ms: pause.map(ceil_ms), revoked, ..PullReply::default() }
+        PullReply {
+            closed,
+            jobs,
+            pause_ms: pause.map(ceil_ms),
+            revoked,
+            deferred: self.deferred.clone(),
+            ..PullReply::default()
+        }
     }
 
     /// Returns the wait of a pull whose reply has no news.
@@ -191,6 +201,15 @@ impl PullOperation {
         }
         Some(CallParking { signal: pull.worker, takes_any: pull.slots > 0, wait: pull.wait() })
     }
+}
+
+/// Returns true if the result of an open claim has to wait, because its report may need space that the store lacks.
+fn defers(txn: &QueueTxn, pull: &JobPull, claim: JobClaim) -> bool {
+    let is_open =
+        || txn.record.workers.get(&pull.worker).is_some_and(|it| it.claims.contains(&claim));
+    // The job of a deleted entity ends without a report, and the deletion waits for that.
+    let reports = |job: &JobEntry| job.report.is_some() && txn.record.erasures.of(job).is_none();
+    pull.defers_reports && is_open() && txn.window.find(claim.row, claim.job).is_some_and(reports)
 }
 
 /// Gives a pull the claims of the one that it replaces, so that their jobs count only once against the rate. Returns their number.
@@ -234,8 +253,11 @@ impl OwnerStep for PullOperation {
             PullStage::Settle { index } => {
                 if let Some((claim, result)) = self.pull.results.get(*index) {
                     *index += 1;
-                    // A result that does not fit keeps its claim, so the worker sends it again.
-                    if txn.has_capacity() && worker_of(txn, &self.pull).claims.remove(claim) {
+                    // A result that is deferred or does not fit keeps its claim, so the worker sends it again.
+                    if defers(txn, &self.pull, *claim) {
+                        self.deferred.push(*claim);
+                    } else if txn.has_capacity() && worker_of(txn, &self.pull).claims.remove(claim)
+                    {
                         if matches!(result, AttemptEnd::Undecodable(_)) {
                             txn.record.forget_start(self.pull.worker, *claim);
                         }

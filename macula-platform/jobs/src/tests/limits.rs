@@ -145,6 +145,70 @@ async fn store_without_reserve_repeats_no_job_uncounted() {
     assert_eq!(BTreeSet::from_iter(&runs).len(), runs.len(), "{runs:?}");
 }
 
+/// Lets a store grow by only so many bytes, also with its reserve.
+fn leave_space(cluster: &JobCluster, len: usize) {
+    let memory = &cluster.nodes.memory;
+    let used: usize = memory.rows.lock().iter().map(|(key, value)| key.len() + value.len()).sum();
+    *memory.quota.lock() = Some((used + len) * 16 / 15);
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_without_space_for_reports_starts_its_other_jobs() {
+    let (mut cluster, node) = JobCluster::of(queue().concurrency_max(2)).await;
+    cluster.host_orders().await;
+    cluster.queue.pause().await.unwrap();
+    let mut ids = Vec::new();
+    for token in 0..5 {
+        let job = Submission::of(Task { result_len: 20_000, ..task(token, &[]) });
+        ids.extend(Submission { takes_id: true, ..job }.call(&cluster.jobs, "a").await.unwrap());
+    }
+    cluster.until(|it| it.ready == 5).await;
+    cluster.fill(20, |jobs, token| jobs.enqueue(&slow(10 + token, 100))).await;
+    leave_space(&cluster, 3_000);
+
+    // More jobs wait for their reports than the worker has slots. Their claims outlast many leases.
+    cluster.queue.resume().await.unwrap();
+    cluster.until(|it| it.done == 20).await;
+    assert_eq!(cluster.queue.cancel(&ids[0]).await, Ok(true));
+    cluster.nodes.probe.lock().calls = Some(Vec::new());
+    sleep(30 * SECOND).await;
+    let calls = cluster.nodes.probe.lock().calls.take().unwrap().len();
+    assert!(calls < 200, "the worker has made {calls} calls");
+    let problems = cluster.workers[&node].0.problems();
+    assert!(matches!(&problems[..], [(_, Error::Full(_))]), "{problems:?}");
+
+    *cluster.nodes.memory.quota.lock() = None;
+    let end = cluster.ends_with(24, 0).await;
+    assert_eq!(end.orders.reports.len(), 5);
+    assert_eq!(cluster.runs(|run| run.attempt), [1; 25]);
+    cluster.until(|_| cluster.workers[&node].0.problems().is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_keeps_a_bounded_length_of_deferred_results() {
+    let (mut cluster, _) = JobCluster::of(queue().concurrency_max(1)).await;
+    cluster.host_orders().await;
+    cluster.queue.pause().await.unwrap();
+    for token in 0..50 {
+        let job = Task { result_len: 100_000, ..task(token, &[]) };
+        Submission::of(job).place(&cluster.jobs, &token.to_string()).await.unwrap();
+    }
+    cluster.until(|it| it.ready == 50).await;
+    leave_space(&cluster, 10_000);
+
+    cluster.queue.resume().await.unwrap();
+    cluster.until(|it| it.running >= 42).await;
+    cluster.nodes.probe.lock().calls = Some(Vec::new());
+    sleep(10 * SECOND).await;
+    let calls = cluster.nodes.probe.lock().calls.take().unwrap().len();
+    assert!(calls < 400, "the worker has made {calls} calls");
+    assert!(cluster.runs(|_| ()).len() <= 43);
+
+    *cluster.nodes.memory.quota.lock() = None;
+    cluster.ends_with(50, 0).await;
+    assert_eq!(cluster.runs(|run| run.attempt), [1; 50]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn ticks_leave_the_reserve_of_a_full_store_to_the_workers() {
     let (often, job) = (Cron::new("* * * * * *", "UTC").unwrap(), padded(task(0, &[]), 500));

@@ -27,13 +27,17 @@ const OLD_PHRASES: [&str; 14] = [
 /// Pages with paths below a folder that their section names.
 const RELATIVE: [&str; 2] = ["docs/architecture.md", "docs/guarantees.md"];
 
-/// Returns the documents of the top folder and of `docs`.
+/// Returns the documents of the top folder and of `docs`, and the design decisions of the crates.
 pub(crate) fn documents() -> Vec<PathBuf> {
     let folders = [top(), top().join("docs")].map(|folder| std::fs::read_dir(folder).unwrap());
     let paths = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
-    let documents: Vec<_> =
+    let mut documents: Vec<_> =
         paths.filter(|path| path.extension().is_some_and(|of| of == "md")).collect();
     assert!(documents.len() > 5, "{documents:?}");
+
+    let index = std::fs::read_to_string(top().join("docs/design.md")).unwrap();
+    let links = index.split(['(', ')']).filter(|link| link.ends_with("/DESIGN.md"));
+    documents.extend(links.map(|link| top().join(link.trim_start_matches("../"))));
     documents
 }
 

@@ -347,13 +347,14 @@ impl TurnActions {
         self.reminders.push((name.to_owned(), None));
     }
 
-    /// Sets or removes the time at which the entity is deleted. With [`Duration::ZERO`], the commit of this turn deletes it.
+    /// Sets or removes the time at which the entity is deleted.
     pub fn expire(&mut self, at: Option<Duration>) {
-        self.expiry = match at {
-            None => ExpiryChange::Never,
-            Some(Duration::ZERO) => ExpiryChange::Now,
-            Some(at) => ExpiryChange::At(millis(at)),
-        };
+        self.expiry = at.map_or(ExpiryChange::Never, |at| ExpiryChange::At(millis(at)));
+    }
+
+    /// Deletes the state and the reminders with the commit of this turn, in place of an earlier expiry.
+    pub const fn expire_now(&mut self) {
+        self.expiry = ExpiryChange::Now;
     }
 
     /// Deletes the entity finally. Of the other changes of the request, only what it sends to others takes effect.

@@ -231,8 +231,11 @@ impl<E: Entity> EntityContext<E> {
     #[doc(alias = "ttl")]
     pub fn expire(&self, delay: Duration) {
         // At once means in this commit, whichever way the clock is rounded.
-        let at = if delay.is_zero() { Duration::ZERO } else { from_now(delay) };
-        self.actions.lock().expire(Some(at));
+        if delay.is_zero() {
+            self.actions.lock().expire_now();
+        } else {
+            self.actions.lock().expire(Some(from_now(delay)));
+        }
     }
 
     /// Deletes this entity finally, with the commit of this request. A later call finds a new entity.

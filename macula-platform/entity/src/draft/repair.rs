@@ -1,7 +1,5 @@
 //! Repairs as outcomes of turns, so that they have the same limits and the same rows, with a host and without one.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 
 use crate::label_value::StateLabels;
@@ -37,6 +35,6 @@ pub(crate) fn replace_state(
 /// Returns the outcome that deletes the state, the reminders and the expiry.
 pub(crate) fn reset() -> TurnOutcome {
     let mut outcome = TurnOutcome::default();
-    outcome.actions.expire(Some(Duration::ZERO));
+    outcome.actions.expire_now();
     outcome
 }

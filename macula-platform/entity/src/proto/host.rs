@@ -193,6 +193,8 @@ pub(crate) struct ShardHost {
     /// Without this, the host does not check its invariants.
     #[cfg(any(test, feature = "harness"))]
     violation: Option<invariants::FirstViolation>,
+    #[cfg(any(test, feature = "harness"))]
+    open_reads: liveness::OpenReads,
     #[cfg(test)]
     pub(crate) bug: Option<crate::bug::EntityDefect>,
 }
@@ -230,6 +232,8 @@ impl ShardHost {
             outputs: VecDeque::new(),
             #[cfg(any(test, feature = "harness"))]
             violation: None,
+            #[cfg(any(test, feature = "harness"))]
+            open_reads: liveness::OpenReads::default(),
             #[cfg(test)]
             bug: None,
         }
@@ -391,6 +395,8 @@ impl Machine for ShardHost {
     fn handle(&mut self, now: Instant, input: Input) {
         #[cfg(any(test, feature = "harness"))]
         let _watch = self.watch_panics();
+        #[cfg(any(test, feature = "harness"))]
+        self.open_reads.note_input(&input);
 
         if input.shows_outage() {
             self.last_disturbance = Some(HostDisturbance { seen_at: now, cause: STORE_AWAY });
@@ -468,10 +474,15 @@ impl Machine for ShardHost {
             self.send_commits();
             self.outputs.extend(self.followers.poll_notice().map(Output::Changed));
         }
-        if matches!(self.outputs.front(), Some(Output::Load(_))) {
+
+        let output =
+            self.outputs.pop_front().or_else(|| self.quotas.poll_request().map(Output::Measure))?;
+        if matches!(output, Output::Load(_)) {
             self.backlog.begin_load();
         }
-        self.outputs.pop_front().or_else(|| self.quotas.poll_request().map(Output::Measure))
+        #[cfg(any(test, feature = "harness"))]
+        self.open_reads.note_output(&output);
+        Some(output)
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {

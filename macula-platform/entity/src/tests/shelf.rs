@@ -104,7 +104,7 @@ pub(super) async fn handle(turn: EntityTurn) -> Result<TurnOutcome, Error> {
                 shelf.compare_pages((bound(&mut rng), bound(&mut rng)), count).await?;
             }
             ShelfOp::ReadAll => shelf.compare_all().await?,
-            ShelfOp::Expire => outcome.actions.expire(Some(std::time::Duration::ZERO)),
+            ShelfOp::Expire => outcome.actions.expire_now(),
             ShelfOp::Delete => outcome.actions.delete(),
             ShelfOp::Fail => return Err(Error::Failed("as requested".to_owned())),
             ShelfOp::Panic => std::panic::resume_unwind(Box::new("as requested")),

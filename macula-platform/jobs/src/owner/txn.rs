@@ -280,7 +280,7 @@ impl QueueTxn {
 
     /// Deletes the entity of the queue after this commit.
     pub(super) fn delete_queue(&mut self) {
-        self.actions.expire(Some(Duration::ZERO));
+        self.actions.expire_now();
     }
 
     /// Leaves work for the time after this step, behind the other follow-ups.

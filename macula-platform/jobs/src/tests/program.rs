@@ -305,7 +305,7 @@ impl EntityInstance for Orders {
                     actions.lock().delete();
                 }
                 if new.expires {
-                    actions.lock().expire(Some(Duration::ZERO));
+                    actions.lock().expire_now();
                 }
                 if let Some(id) = &new.cancels {
                     cancel_from_entity(&self.0, &mut actions.lock(), id)?;

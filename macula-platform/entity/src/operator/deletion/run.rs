@@ -189,7 +189,8 @@ impl DeletionRun {
         selection.check(&self.runtime).await?;
 
         Box::pin(self.delete_entities(selection)).await?;
-        if Box::pin(self.erase_items(selection)).await? {
+        let asked_keepers = Box::pin(self.erase_items(selection)).await?;
+        if asked_keepers > 0 {
             // Reports may have created entities meanwhile.
             Box::pin(self.delete_entities(selection)).await?;
         }
@@ -202,11 +203,11 @@ impl DeletionRun {
         Ok(())
     }
 
-    /// Has the keepers remove the items of the entities, because no record may name the keeper. Returns false if none was asked.
-    async fn erase_items(&mut self, selection: &EntitySelection) -> Result<bool, Error> {
+    /// Has the keepers remove the items of the entities, because no record may name the keeper. Returns the number of those keepers.
+    async fn erase_items(&mut self, selection: &EntitySelection) -> Result<usize, Error> {
         let keepers = loop {
             let Some(search) = PrefixSearch::begin(&self.runtime, selection).await? else {
-                return Ok(false);
+                return Ok(0);
             };
             // A keeper erases only the items that it has, so those on their way have to arrive first.
             match Box::pin(search.into_keepers(selection)).await? {
@@ -218,20 +219,20 @@ impl DeletionRun {
         };
 
         // The keepers work at the same time, and one that fails does not stop the others.
-        let mut result = Ok(!keepers.is_empty());
+        let mut result = Ok(());
         let erase = self.runtime.system().encode(KeeperRequest::Erase(selection));
         for keeper in &keepers {
             if let Err(error) = self.ask_until_true(keeper, &erase).await {
                 result = Err(error);
             }
         }
-        let has_asked = result?;
+        result?;
 
         let is_erased = self.runtime.system().encode(KeeperRequest::IsErased(selection));
         for keeper in &keepers {
             self.ask_until_true(keeper, &is_erased).await?;
         }
-        Ok(has_asked)
+        Ok(keepers.len())
     }
 
     async fn ask_until_true(
@@ -310,8 +311,8 @@ impl DeletionRun {
                 page.live.into_iter().partition(EntityAddress::is_keeper);
             for keeper in keepers {
                 match self.clear_keeper(&keeper).await {
-                    Ok(true) => pass.waiting_for = Some(describe_wait(&self.runtime, &keeper)),
-                    Ok(false) => {}
+                    Ok(0) => {}
+                    Ok(_) => pass.waiting_for = Some(describe_wait(&self.runtime, &keeper)),
                     Err(error) => pass.failures.push(error),
                 }
             }
@@ -349,12 +350,13 @@ impl DeletionRun {
         self.report();
     }
 
-    /// Deletes the items of a keeper, as far as that keeper can remove them now. Returns true if the keeper had any item.
-    async fn clear_keeper(&mut self, keeper: &EntityAddress) -> Result<bool, Error> {
+    /// Deletes the items of a keeper, as far as that keeper can remove them now. Returns the number of items that it had.
+    async fn clear_keeper(&mut self, keeper: &EntityAddress) -> Result<u64, Error> {
         // The reply is the number of items before the request.
         let message = self.runtime.system().encode(KeeperRequest::Clear);
         self.has_effect = true;
 
+        let mut first = None;
         let mut earlier = None;
         loop {
             let client = EntityClient::new(&self.runtime);
@@ -362,8 +364,9 @@ impl DeletionRun {
             let reply = Box::pin(call).await?;
             let items: u64 =
                 wire::decode(&reply).map_err(|error| Error::Unknown(error.to_string()))?;
+            let found = *first.get_or_insert(items);
             if items == 0 || earlier.is_some_and(|earlier: u64| earlier <= items) {
-                return Ok(earlier.is_some());
+                return Ok(found);
             }
             earlier = Some(items);
             self.progress.queues.insert(keeper.id().to_owned());

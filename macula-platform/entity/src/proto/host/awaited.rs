@@ -1,4 +1,4 @@
-//! Result of a step of an entity. `invariants` checks that each event for which an entity waits is going to come.
+//! Result of a step of an entity. `liveness` checks that each event for which an entity waits is going to come.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
@@ -9,7 +9,7 @@ pub(super) enum Step {
 }
 
 /// Event at which the host runs the steps of an entity again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Awaited {
     /// New work: a call, a message, or the time of a reminder.
     Work,

@@ -31,9 +31,17 @@ pub(super) struct WaitingCall {
 #[derive(Debug)]
 pub(super) struct ParkedCall {
     pub(super) call: WaitingCall,
-    pub(super) reply: Bytes,
+    pub(super) reply: ParkedReply,
     parking: CallParking,
     until: Instant,
+}
+
+/// Reply of the turn that has parked a call.
+#[derive(Debug)]
+pub(super) struct ParkedReply {
+    pub(super) body: Bytes,
+    /// True if that turn has added to a commit. If a full store refuses the commit, the caller has to learn that.
+    pub(super) has_written: bool,
 }
 
 #[derive(Debug, Default)]
@@ -129,7 +137,7 @@ impl EntityCalls {
         now: Instant,
         mut call: WaitingCall,
         parking: CallParking,
-        reply: Bytes,
+        reply: ParkedReply,
     ) {
         let parked_at = *call.parked_at.get_or_insert(now);
         let until = deadline_after(parked_at, parking.wait).min(call.deadline);

@@ -104,8 +104,11 @@ pub(super) fn step(
         }
     }
 
-    match activation.record().deletion_due_ms() {
-        Some(due_ms) if due_ms <= wall_ms => end_phase(address, activation, due_ms),
+    let record = activation.record();
+    match record.deletion_due_ms() {
+        Some(due_ms) if record.is_closed() || due_ms <= wall_ms => {
+            end_phase(address, activation, due_ms)
+        }
         _ => DeletionStep::Open,
     }
 }

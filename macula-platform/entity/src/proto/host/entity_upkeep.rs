@@ -33,7 +33,7 @@ impl EntityUpkeep {
         self.pass.is_some()
     }
 
-    pub(super) fn is_reading(&self) -> bool {
+    fn is_reading(&self) -> bool {
         self.pass.as_ref().is_some_and(|pass| pass.is_reading())
     }
 

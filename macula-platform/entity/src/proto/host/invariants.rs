@@ -190,6 +190,15 @@ mod tests {
     }
 
     #[test]
+    fn check_finds_a_read_that_has_not_left_the_host() {
+        let lost = violation_after(|_, entity| {
+            entity.inbox.begin_read(0);
+            entity.inbox.note_unread();
+        });
+        assert_eq!(lost.unwrap(), "cart/a waits for Inbox, which is not going to come");
+    }
+
+    #[test]
     #[cfg(debug_assertions)]
     fn broken_premise_is_a_violation_although_its_panic_is_caught() {
         let now = TokioClock.now();

@@ -2,11 +2,13 @@
 //!
 //! Time limits and retries of callers hide a lost wake-up as a slow call. This check names it in the step that loses it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::activation::{Activation, LoadPhase};
+use super::activation::Activation;
 use super::awaited::Awaited;
+use super::messages::{Input, Output, RangePurpose};
 use super::runner::ActorPhase;
 use super::shards::EpochRequest;
 use super::{ShardHost, Timer};
@@ -14,6 +16,44 @@ use crate::address::{EntityAddress, ShardId};
 
 /// Number of entities in memory beyond which only the entity that has taken a step is checked.
 const CHECKED_ENTITIES_MAX: usize = 32;
+
+/// Reads of entities that have left the host, and have no result yet. Each has the number of its activation.
+#[derive(Debug, Default)]
+pub(super) struct OpenReads(BTreeSet<(u64, Awaited)>);
+
+impl OpenReads {
+    pub(super) fn note_output(&mut self, output: &Output) {
+        self.0.extend(read_in(output));
+    }
+
+    pub(super) fn note_input(&mut self, input: &Input) {
+        let ended = match input {
+            Input::Loaded(id, _) => Some((id.number, Awaited::Record)),
+            Input::Range(purpose, _) => read_for(purpose),
+            _ => None,
+        };
+        if let Some(read) = ended {
+            self.0.remove(&read);
+        }
+    }
+}
+
+fn read_in(output: &Output) -> Option<(u64, Awaited)> {
+    match output {
+        Output::Load(id) => Some((id.number, Awaited::Record)),
+        Output::Range { purpose, .. } => read_for(purpose),
+        _ => None,
+    }
+}
+
+const fn read_for(purpose: &RangePurpose) -> Option<(u64, Awaited)> {
+    match purpose {
+        RangePurpose::Inbox(id) => Some((id.number, Awaited::Inbox)),
+        RangePurpose::Reply(id, _) => Some((id.number, Awaited::ReplyRow)),
+        RangePurpose::Upkeep(id, _) => Some((id.number, Awaited::Upkeep)),
+        RangePurpose::Dues { .. } | RangePurpose::Inboxes(_) => None,
+    }
+}
 
 impl ShardHost {
     /// Checks all entities and their shards. An event that has come, and has not run the step of an entity, is found here.
@@ -36,6 +76,8 @@ impl ShardHost {
         address: &EntityAddress,
         activation: &Activation,
     ) -> Result<(), String> {
+        self.check_waits(address, activation)?;
+
         // An entity whose shard closes starts nothing, and the timer of the shard ends it.
         if !self.shards.is_open(address.shard()) {
             return Ok(());
@@ -95,7 +137,7 @@ impl ShardHost {
         }
 
         // Changes, replies and the upkeep wait beside the turns.
-        if activation.has_uncommitted_changes() && !self.commits.contains(activation.number()) {
+        if activation.has_uncommitted_changes() && !self.has_commit(activation) {
             return Err("has changes that no commit has".to_owned());
         }
         let will_open = activation.record().is_closed() || activation.has_uncommitted_changes();
@@ -121,7 +163,8 @@ impl ShardHost {
         activation: &Activation,
         awaited: Awaited,
     ) -> bool {
-        let has_commit = || self.commits.contains(activation.number());
+        let has_commit = || self.has_commit(activation);
+        let has_read = || self.has_read((activation.number(), awaited));
         let has_timer_for =
             |at: Option<Instant>| at.is_some_and(|at| self.has_timer_by(address, at));
         let runner = &activation.runner;
@@ -130,17 +173,15 @@ impl ShardHost {
             // Without work, the timer makes the entity leave memory. An entity that has to stay is woken by its clock or its actor.
             Awaited::Work => !activation.residence.is_idle() || self.has_timer(address),
             Awaited::Epoch => self.will_get_epoch(address.shard()),
-            Awaited::Record => activation.load() == LoadPhase::Requested,
+            Awaited::Record => has_read(),
             Awaited::Inbox => {
-                activation.inbox.is_reading()
+                has_read()
                     || has_timer_for(activation.inbox.retry_at())
                     || (activation.commits.has_uncommitted_removal() && has_commit())
             }
-            Awaited::ReplyRow => activation.reply_rows.is_reading(),
+            Awaited::ReplyRow => has_read(),
             Awaited::Upkeep => {
-                activation.upkeep.is_reading()
-                    || has_timer_for(activation.upkeep.retry_at())
-                    || has_commit()
+                has_read() || has_timer_for(activation.upkeep.retry_at()) || has_commit()
             }
             Awaited::Actor => runner.actor() == ActorPhase::Starting,
             Awaited::Handler => runner.running().is_some() && runner.actor() == ActorPhase::Running,
@@ -149,6 +190,18 @@ impl ShardHost {
             Awaited::Suspects => self.suspects.will_wake(address),
             Awaited::Retry => self.has_timer(address),
         }
+    }
+
+    fn has_read(&self, read: (u64, Awaited)) -> bool {
+        self.open_reads.0.contains(&read)
+            || self.outputs.iter().rev().any(|output| read_in(output) == Some(read))
+    }
+
+    /// Returns true if an entity is in the commit queue, or in a commit. A host with many entities trusts the entity's own note.
+    fn has_commit(&self, activation: &Activation) -> bool {
+        activation.commits.is_committing()
+            && (self.activations.len() > CHECKED_ENTITIES_MAX
+                || self.commits.contains(activation.number()))
     }
 
     fn will_get_epoch(&self, shard: &ShardId) -> bool {

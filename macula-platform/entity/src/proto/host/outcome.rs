@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::activation::Activation;
 use super::awaited::{Awaited, Step};
-use super::calls::WaitingCall;
+use super::calls::{ParkedReply, WaitingCall};
 use super::entity_commits::{HandledWork, WaitingReply};
 use super::messages::{ActivationId, ActorEvent, Output};
 use super::overflow::NeededSpace;
@@ -263,7 +263,9 @@ impl ShardHost {
         match (source, result) {
             (TurnSource::Call(call), Ok(changes)) if let Some(parking) = wakes.parking => {
                 debug_assert!(call.attempt.is_idempotent(), "a parked call runs more than once");
-                activation.calls.park(now, call, parking, changes.reply().clone());
+                let has_written = changes.cost().has_rows;
+                let reply = ParkedReply { body: changes.reply().clone(), has_written };
+                activation.calls.park(now, call, parking, reply);
                 self.apply(now, address, activation, changes);
             }
             (TurnSource::Call(call), result) => {

@@ -36,11 +36,6 @@ pub(super) enum ReplyLookup {
 }
 
 impl ReplyRows {
-    #[cfg(any(test, feature = "harness"))]
-    pub(super) const fn is_reading(&self) -> bool {
-        self.reading.is_some()
-    }
-
     /// Looks for the replies to a call. `uncommitted` has the writes of the entity that the store may lack, the newest first.
     pub(super) fn look_up<'a>(
         &mut self,

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::activation::{Activation, LoadPhase};
 use super::awaited::{Awaited, Step};
-use super::calls::ParkedCall;
+use super::calls::{ParkedCall, ParkedReply};
 use super::entity_commits::WaitingReply;
 use super::entity_upkeep::UpkeepTarget;
 use super::messages::{ActivationId, Output, RangePurpose};
@@ -174,7 +174,8 @@ impl ShardHost {
             commits: &activation.commits,
             reply_rows: &mut activation.reply_rows,
             rows_max: was_refused.then_some(SMALL_COMMIT_ROWS),
-            takes_wide_commits: self.takes_wide_commits,
+            // In a full store, small commits are the ones that fit.
+            takes_wide_commits: self.takes_wide_commits && !self.commits.is_store_full(now),
         };
         if let Some(keys) = activation.upkeep.advance(now, self.wall_ms(now), target) {
             self.outputs.push_back(Output::range(RangePurpose::Upkeep(id.clone(), keys), None));
@@ -295,8 +296,9 @@ impl ShardHost {
         activation: &mut Activation,
         parked: ParkedCall,
     ) {
-        let responder = parked.call.responder;
-        let reply = WaitingReply { responder, outcome: Ok(parked.reply), has_written: false };
+        let ParkedReply { body, has_written } = parked.reply;
+        let reply =
+            WaitingReply { responder: parked.call.responder, outcome: Ok(body), has_written };
         self.reply(address, activation, reply);
     }
 

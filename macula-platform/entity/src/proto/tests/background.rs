@@ -103,7 +103,7 @@ fn expiry_that_sends_messages_may_not_use_reserve_of_deletions() {
     let mut host = HostDriver::new();
     host.running("a", &record(1));
     let mut outcome = read();
-    outcome.actions.expire(Some(ms(0)));
+    outcome.actions.expire_now();
     outcome.actions.tell(address("b"), message("message")).unwrap();
     host.finish("a", outcome);
     assert!(!host.last_commit().is_deletion);

@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use macula_core::settings::ms;
 
-use super::driver::{HostDriver, address, message, record, write};
+use super::driver::{HostDriver, address, message, read, record, write};
 use crate::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
 use crate::proto::host::Input;
 use crate::proto::host::commit_queue::{COMMITS_MAX, LARGE_COMMIT_ENTITIES};
+use crate::rows::own::{CallParking, RowActions, TurnWakes};
 use crate::{EntityMessage, EntityStoreError, StoreCommit, TurnOutcome};
 
 /// Returns an outcome with one row for the state, and one for each message.
@@ -136,4 +138,33 @@ fn partitioned_store_gets_one_commit_for_each_number_of_shard() {
     let shards: BTreeSet<_> = ids.iter().map(|id| address(id).shard_number()).collect();
     assert_eq!(sizes.len(), 3 + shards.len());
     assert_eq!(sizes.iter().sum::<usize>(), 3 + ids.len());
+}
+
+/// Returns a host at which a call has run a turn with an outcome, and is parked for 100 ms.
+fn parked(mut outcome: TurnOutcome) -> HostDriver {
+    let mut host = HostDriver::new();
+    host.idle("a", &record(1));
+    assert_eq!(host.call_idempotent("a"), "run a call");
+
+    let parking = CallParking { signal: 7, takes_any: false, wait: ms(100) };
+    let wakes = TurnWakes { parking: Some(parking), ..TurnWakes::default() };
+    outcome.actions.rows = Some(Box::new(RowActions { wakes, ..RowActions::default() }));
+    host.finish("a", outcome);
+    host
+}
+
+#[test]
+fn reply_of_a_parked_call_waits_for_its_time_and_its_commit() {
+    assert_eq!(parked(read()).after(100), "done");
+
+    let mut host = parked(write(2));
+    assert_eq!(host.pass(100), "");
+    assert_eq!(host.committed(Ok(())), "done");
+}
+
+#[test]
+fn parked_call_learns_that_a_full_store_has_refused_its_changes() {
+    let mut host = parked(write(2));
+    let full = EntityStoreError::Full("no space".to_owned());
+    assert_eq!(host.committed(Err(full)), "Full, stop a");
 }

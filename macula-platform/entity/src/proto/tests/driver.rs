@@ -19,7 +19,7 @@ use crate::proto::host::{
 };
 use crate::proto::placement::ShardOrder;
 use crate::rows::record::{EntityRecord, ReminderEntry};
-use crate::wire::{CallAttempt, EntityCallId, Response};
+use crate::wire::{CallAttempt, EntityCallId, IDEMPOTENT_SERIAL, Response};
 use crate::{
     Config, EntityAddress, EntityMessage, EntityStoreError, EntityTurn, Error, KindOptions,
     RowPage, StoreCommit, TurnActions, TurnOutcome, rows,
@@ -223,11 +223,20 @@ impl HostDriver {
 
     pub(super) fn call_with(&mut self, id: &str, once: Option<&str>, is_retry: bool) -> String {
         self.serial += 1;
+        self.send(id, self.serial, once, is_retry)
+    }
+
+    /// Sends a call whose outcome is not stored.
+    pub(super) fn call_idempotent(&mut self, id: &str) -> String {
+        self.send(id, IDEMPOTENT_SERIAL, None, false)
+    }
+
+    fn send(&mut self, id: &str, serial: u64, once: Option<&str>, is_retry: bool) -> String {
         let attempt = CallAttempt {
             to: address(id),
             message: message("call"),
-            id: EntityCallId { client: self.client, serial: self.serial },
-            done_below: self.serial,
+            id: EntityCallId { client: self.client, serial },
+            done_below: serial,
             once: once.map(str::to_owned),
             is_retry,
             chain: vec![address("caller")],

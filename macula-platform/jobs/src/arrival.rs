@@ -4,15 +4,14 @@
 //!
 //! A queue takes its messages in their order. So of all waits of a node for such messages, only that for the oldest one asks.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_platform_entity::{EntityAddress, Error, InboxOrigin, OwnRows};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
 
+use crate::arrival_waits::ArrivalWaitGuard;
 use crate::client::Jobs;
 use crate::rows::{ENTITY_NUMBERS, decode, job_id};
 use crate::wire::{Request, TIMEOUT};
@@ -33,27 +32,6 @@ pub(crate) enum InboxSearch {
     /// The search goes on from this id.
     Next(String),
     Absent,
-}
-
-/// Waits of this node for messages that are known to be in an inbox.
-#[derive(Debug, Default)]
-pub(crate) struct ArrivalWaits {
-    next_number: u64,
-    by_queue: BTreeMap<EntityAddress, BTreeSet<ArrivalPosition>>,
-}
-
-/// Guard that lists one such wait until it is dropped.
-struct ArrivalWaitGuard<'a> {
-    all: &'a watch::Sender<ArrivalWaits>,
-    queue: &'a EntityAddress,
-    position: ArrivalPosition,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct ArrivalPosition {
-    message: String,
-    /// Number that tells the waits for one message apart.
-    number: u64,
 }
 
 /// Answer of a queue about one job.
@@ -135,48 +113,6 @@ pub(crate) async fn oldest_ms(
     Ok(stamps.next().map(|stamp_us| stamp_us / 1_000))
 }
 
-impl<'a> ArrivalWaitGuard<'a> {
-    fn new(jobs: &'a Jobs, queue: &'a EntityAddress, message: &str) -> Self {
-        let all = &jobs.0.arrivals;
-        let mut position = ArrivalPosition { message: message.to_owned(), number: 0 };
-        // A further wait makes no other one the first, so none is woken.
-        all.send_if_modified(|waits| {
-            position.number = waits.next_number;
-            waits.next_number += 1;
-            waits.by_queue.entry(queue.clone()).or_default().insert(position.clone());
-            false
-        });
-        Self { all, queue, position }
-    }
-
-    fn is_first_of(&self, waits: &ArrivalWaits) -> bool {
-        waits.by_queue.get(self.queue).and_then(BTreeSet::first) == Some(&self.position)
-    }
-
-    fn is_first(&self) -> bool {
-        self.is_first_of(&self.all.borrow())
-    }
-
-    async fn until_first(&self) {
-        // The sender outlives the guard, so the wait cannot fail.
-        drop(self.all.subscribe().wait_for(|waits| self.is_first_of(waits)).await);
-    }
-}
-
-impl Drop for ArrivalWaitGuard<'_> {
-    fn drop(&mut self) {
-        self.all.send_if_modified(|waits| {
-            let was_first = self.is_first_of(waits);
-            let own = waits.by_queue.entry(self.queue.clone()).or_default();
-            own.remove(&self.position);
-            if own.is_empty() {
-                waits.by_queue.remove(self.queue);
-            }
-            was_first
-        });
-    }
-}
-
 async fn until_arrived(
     jobs: &Jobs,
     to: &EntityAddress,
@@ -197,7 +133,8 @@ async fn until_arrived(
                 continue;
             }
             Ok(InboxSearch::Found(id)) => {
-                let wait = wait.get_or_insert_with(|| ArrivalWaitGuard::new(jobs, to, &id));
+                let wait =
+                    wait.get_or_insert_with(|| ArrivalWaitGuard::new(&jobs.0.arrivals, to, &id));
                 from = id;
                 if !wait.is_first() {
                     // Either result leads to the next look, or to the end of the loop.

@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::arrival::ArrivalWaits;
-use crate::followed::QueueQuestions;
+use crate::arrival_waits::ArrivalWaits;
 use crate::origin::JobTelemetry;
 use crate::outbox::JobOutbox;
 use crate::output::NodeOutput;
+use crate::questions::QueueQuestions;
 use crate::queue_kind::QUEUE_KIND;
 use crate::record::QueueRecord;
 use crate::status::QueueStatus;

@@ -16,12 +16,13 @@ use macula_platform_entity::{EntityAddress, Error, SystemAccess};
 use serde::de::DeserializeOwned;
 
 use crate::client::{Jobs, address};
-use crate::followed::{self, FollowedState, PendingState, StateAnswer, StateQuestion};
+use crate::followed;
 use crate::history::JobHistoryEntry;
 use crate::job::describe;
 use crate::limits::OUTPUT_TTL;
 use crate::operator::QueueRef;
 use crate::output::{OutputCursor, OutputPage, OutputRead};
+use crate::questions::{FollowedState, PendingState, StateAnswer, StateQuestion};
 use crate::rows::{decode, encode};
 use crate::status::{JobState, StoredJob};
 

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::identity::NodeId;
 use macula_platform_entity::{EncodedFollower, EntityAddress, Error};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, sleep_until};
@@ -20,9 +19,9 @@ use tokio::time::{sleep, sleep_until};
 use crate::compat;
 use crate::limits::AWAITED_JOBS_MAX;
 use crate::operator::QueueRef;
+use crate::questions::{FollowedState, OpenQuestion, PendingState, StateAnswer, StateQuestion};
 use crate::rest::idle_request;
 use crate::rows::decode;
-use crate::status::{JobState, StoredJob};
 use crate::wire::{ClaimedJob, EndedJob, EndedJobsReply, IdleReply, Request, TIMEOUT};
 
 /// Shortest and longest time between two questions for a job. In between, it is a quarter of the time without news.
@@ -31,54 +30,6 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Longest pause after a round. Below that, the pause is twice the time of the round, so a slow owner gets fewer requests.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-
-/// State of a job, as far as a follower needs it.
-#[derive(Debug, Clone)]
-pub(crate) enum FollowedState {
-    /// The job is ready, delayed or blocked.
-    Waiting,
-    Running(Option<NodeId>),
-    Ended(Box<StoredJob>),
-    /// The queue has neither the job nor its result.
-    Unknown,
-}
-
-#[derive(Debug)]
-pub(crate) struct StateAnswer {
-    pub(crate) asked_at: Instant,
-    pub(crate) state: Result<FollowedState, Error>,
-}
-
-/// Question of one follower.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct StateQuestion {
-    pub(crate) job: u64,
-    pub(crate) ask_at: Instant,
-    /// Time since which the follower knows that the job waits. With this, the question stays open while the job does.
-    pub(crate) waiting_since: Option<Instant>,
-}
-
-/// Receiver of an answer. A drop withdraws the question.
-#[derive(Debug)]
-pub(crate) struct PendingState {
-    answer: oneshot::Receiver<StateAnswer>,
-    changed: Arc<Notify>,
-}
-
-/// Questions to one queue that its task has not taken yet. The value exists while that task runs.
-#[derive(Debug, Default)]
-pub(crate) struct QueueQuestions {
-    new: Vec<OpenQuestion>,
-    changed: Arc<Notify>,
-}
-
-#[derive(Debug)]
-struct OpenQuestion {
-    question: StateQuestion,
-    /// True if the job was waiting after the rest of the queue had begun. Then the end of that rest is the next time to ask.
-    is_resting: bool,
-    answer: oneshot::Sender<StateAnswer>,
-}
 
 /// Task that asks one queue.
 struct StateWatcher {
@@ -119,34 +70,6 @@ pub(crate) fn ask(queue: &QueueRef, to: &EntityAddress, question: StateQuestion)
         queue.jobs.0.runtime.spawn(watcher.run());
     }
     PendingState { answer, changed }
-}
-
-impl From<Option<StoredJob>> for FollowedState {
-    fn from(job: Option<StoredJob>) -> Self {
-        let Some(job) = job else { return Self::Unknown };
-        match job.state {
-            JobState::Ready | JobState::Delayed | JobState::Blocked => Self::Waiting,
-            JobState::Running => Self::Running(job.node),
-            _ => Self::Ended(Box::new(job)),
-        }
-    }
-}
-
-impl PendingState {
-    /// Waits for the answer. The question stays open if the future is dropped.
-    pub(crate) async fn answer(&mut self) -> StateAnswer {
-        (&mut self.answer).await.unwrap_or_else(|_closed| StateAnswer {
-            asked_at: TokioClock.now(),
-            state: Err(Error::Conflict("this node has stopped".to_owned())),
-        })
-    }
-}
-
-impl Drop for PendingState {
-    fn drop(&mut self) {
-        self.answer.close();
-        self.changed.notify_one();
-    }
 }
 
 impl OpenQuestion {

@@ -20,6 +20,7 @@
 
 mod actor;
 mod arrival;
+mod arrival_waits;
 mod attempt;
 mod batch;
 mod behavior;
@@ -51,6 +52,7 @@ mod output;
 mod owner;
 mod priority;
 mod proto;
+mod questions;
 mod queue_kind;
 mod record;
 mod rest;

@@ -1,8 +1,8 @@
 //! Steps of a request. A step first reads, and then changes.
 //!
 //! The read phase stops at a row that the owner lacks, and runs again once the row has arrived. It has only shared references to
-//! the transaction and to its own progress, so a second run finds what the first one has found. The change phase runs once. It
-//! has no access to stored rows, and its error type cannot ask for any.
+//! the transaction and to its own progress, so a second run finds what the first one has found. The change phase runs once.
+//! That phase has no access to stored rows, and its error type cannot ask for any.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Deref;

@@ -30,8 +30,8 @@
 //! # }
 //! ```
 //!
-//! An entity [enqueues](crate::entity::EntityContext::enqueue) with its commit, and can get the result. A queue is an entity
-//! itself, so its errors are those of [entities](crate::entity::Error). `docs/jobs.md` in the manual has the guarantees.
+//! An entity [enqueues](crate::entity::EntityContext::enqueue) with its commit, and can get the result. Operations on jobs
+//! fail with [`Error`], and a handler with [`JobError`]. `docs/jobs.md` in the manual has the guarantees.
 #![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]
 
 #[cfg(test)]
@@ -64,6 +64,22 @@ use crate::node::{JOB_WORKERS, Node, WORKLOAD_BACKOFF, WORKLOADS_MAX};
 /// Delay before a supervisor is asked again to stop a worker.
 const STOP_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Error of an operation on jobs or queues, such as [`Node::enqueue`]. The error of a handler is [`JobError`].
+///
+/// | variant | meaning for jobs |
+/// |---|---|
+/// | `Invalid` | The job, its key, an option or the name of the queue is invalid |
+/// | `Forbidden` | The access rules do not allow the queue |
+/// | `Full` | The queue, its tenant or the store has reached a limit. The job was not stored |
+/// | `Conflict` | The state of the queue does not allow the operation. For example, another job has the key of [`once`](Enqueue::once) |
+/// | `Overloaded`, `Unavailable` | The queue has not handled the operation. Try again later |
+/// | `Unsupported` | The owner of the queue runs a release without this operation |
+/// | `Undecodable` | A stored job or result is not of the expected type |
+/// | `Unknown` | The operation may have had its effect. Repeat a job only with the same key of [`once`](Enqueue::once) |
+///
+/// A queue is an entity, so this is the same type as [`entity::Error`](crate::entity::Error).
+pub type Error = crate::entity::Error;
+
 /// Worker from [`Node::attach_worker`]. When this is dropped, the worker gives its jobs back, which counts no attempt.
 #[derive(Debug)]
 #[must_use = "the worker stops when this is dropped"]
@@ -87,7 +103,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Invalid`](crate::entity::Error::Invalid) for an invalid option, and [`Forbidden`](crate::entity::Error::Forbidden).
+    /// [`Error`] is `Invalid` for an invalid option, and `Forbidden` without the right.
     /// [`AdminError`] if this node has the queue already, or is a bootstrap node.
     pub async fn spawn_queue<J: Job>(&self, queue: Queue<J>) -> crate::Result<StartedChild> {
         self.spawn_queue_spec(QueueSpec::new(queue)).await
@@ -115,8 +131,8 @@ impl Node {
 
     /// Adds a job to its queue, from any node. After `Ok`, the job is stored, and runs at least once.
     ///
-    /// A full queue or store refuses the job with [`Full`](crate::entity::Error::Full). After
-    /// [`Unknown`](crate::entity::Error::Unknown), repeat a job that has a key of [`once`](Enqueue::once).
+    /// A full queue or store refuses the job with the [`Error`] `Full`. After
+    /// `Unknown`, repeat a job that has a key of [`once`](Enqueue::once).
     ///
     /// # Cancel safety
     ///

@@ -133,6 +133,13 @@ fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream
         quote!(::core::result::Result::Ok)
     };
     let allowance = request.deprecation.as_ref().map(|_| quote!(#[allow(deprecated)]));
+    let typed_error = request.has_typed_error.then(|| {
+        quote_spanned! {span=>
+            fn typed_error(reply: &#reply) -> ::core::option::Option<&dyn ::core::fmt::Debug> {
+                #library::entity::generated::error_in(reply)
+            }
+        }
+    });
 
     quote_spanned! {span=>
         #(#conditions)*
@@ -145,6 +152,8 @@ fn handler(library: &Path, state: &Path, request: &RequestMethod) -> TokenStream
             fn name() -> &'static str {
                 #stored_name
             }
+
+            #typed_error
 
             #allowance
             async fn handle(

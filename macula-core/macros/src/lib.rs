@@ -71,6 +71,7 @@ pub fn node_actor(options: TokenStream, item: TokenStream) -> TokenStream {
 /// | `#[request(name = "Add")]` | Stored name of the request. The default is the method's name in upper camel case |
 /// | `#[request(private)]` | Refuses calls: the request is only for reminders and messages |
 /// | `#[request(report)]` | Receives the result of a job from `cx.enqueue(&job)?.report()`, as its only parameter `Finished<JOB>`. Implies `private` and `tuple`. See `docs/jobs.md` in the manual |
+/// | `#[request(typed_error)]` | For a method that returns `Result<T, E>` or `Result<Result<T, E>>`: an `E` rolls the request back, and the caller gets it as a value. `E` implements `Debug`, `Serialize` and `Deserialize` |
 /// | `#[request(tuple)]` | Stores the parameters without their names, and a single parameter as its value alone |
 /// | `#[request(type = AddItem)]` | Name of the request's type, which is not stored |
 /// | `#[derive(…)]`, `#[serde(…)]`, `#[schemars(…)]` | Applies to the request's type |

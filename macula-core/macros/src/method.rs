@@ -60,6 +60,8 @@ pub(crate) struct RequestMethod {
     pub(crate) reply: Type,
     /// True if the method returns its reply in a `Result` whose error is a failure.
     pub(crate) is_fallible: bool,
+    /// True if the reply is a `Result` whose error rolls the request back.
+    pub(crate) has_typed_error: bool,
     pub(crate) is_private: bool,
     /// True if the method takes `&self`.
     pub(crate) is_read_only: bool,
@@ -142,7 +144,11 @@ impl RequestMethod {
             );
         }
 
-        let (returned, is_fallible) = reply_of(&signature.output, kind);
+        let (returned, is_fallible) = if options.has_typed_error {
+            typed_reply_of(signature)?
+        } else {
+            reply_of(&signature.output, kind)
+        };
         if later_reply.is_some()
             && !matches!(&returned, Type::Tuple(tuple) if tuple.elems.is_empty())
         {
@@ -170,6 +176,7 @@ impl RequestMethod {
                 receiver: receiver.self_token,
             }),
             is_fallible,
+            has_typed_error: options.has_typed_error,
             is_private: options.is_private || options.is_report,
             is_read_only: takes_shared_self(signature),
             is_report: options.is_report,
@@ -407,6 +414,25 @@ fn reply_of(output: &ReturnType, kind: BlockKind) -> (Type, bool) {
         return ((**ty).clone(), false);
     }
     (type_argument(result, 0).cloned().unwrap_or_else(|| parse_quote!(())), true)
+}
+
+/// As [`reply_of`], for a method with a typed error. Of two nested results, the outer one has the failures.
+fn typed_reply_of(signature: &Signature) -> Result<(Type, bool)> {
+    if let ReturnType::Type(_, ty) = &signature.output
+        && let Some(result) = segment_named(ty, "Result")
+        && let Some(value) = type_argument(result, 0)
+    {
+        if segment_named(value, "Result").is_some() {
+            return Ok((value.clone(), true));
+        }
+        if type_argument(result, 1).is_some() {
+            return Ok(((**ty).clone(), false));
+        }
+    }
+    refuse(
+        &signature.ident,
+        "with `typed_error`, name the error: return `Result<T, E>`, or `Result<Result<T, E>>` if the method can also fail",
+    )
 }
 
 /// Returns true for `Box<dyn Error>`, and for ractor's name of it.

@@ -158,6 +158,7 @@ pub(crate) struct MethodOptions {
     pub(crate) is_private: bool,
     pub(crate) is_report: bool,
     pub(crate) is_tuple: bool,
+    pub(crate) has_typed_error: bool,
 }
 
 impl MethodOptions {
@@ -171,13 +172,15 @@ impl MethodOptions {
                 "private" => enable(&mut options.is_private, &option),
                 "report" if !is_actor => enable(&mut options.is_report, &option),
                 "tuple" => enable(&mut options.is_tuple, &option),
+                "typed_error" if !is_actor => enable(&mut options.has_typed_error, &option),
+                "typed_error" => Err(option.error("the caller of an actor gets the error of `Result<T, E>` without this option, and nothing is rolled back")),
                 "when" if is_actor => set(&mut options.condition, &option),
                 "when" => Err(option.error("an entity puts no request off: return an error, or keep the request in the state")),
                 _ if is_actor => Err(option.error(
                     "unknown option: `#[request]` has `name`, `private`, `tuple`, `type` and `when`",
                 )),
                 _ => Err(option.error(
-                    "unknown option: `#[request]` has `name`, `private`, `report`, `tuple` and `type`",
+                    "unknown option: `#[request]` has `name`, `private`, `report`, `tuple`, `type` and `typed_error`",
                 )),
             })?;
         }

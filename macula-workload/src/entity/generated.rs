@@ -1,5 +1,6 @@
 //! Items for the code that `#[entity]` writes. They are no part of the public API.
 
+use std::fmt::Debug;
 use std::ops::Deref;
 
 pub use macula_core::supervision::actor::generated::{serde, skip_fields};
@@ -27,8 +28,8 @@ impl<E: TypedCalls> Deref for EntityRef<E> {
 #[diagnostic::on_unimplemented(
     message = "a request cannot fail with `{Self}`, which does not convert into `macula_workload::Error`",
     label = "return `macula_workload::Result` from this method",
-    note = "for an outcome that callers handle, return `Result<Result<T, {Self}>>`",
-    note = "for a failure that commits nothing, use `.map_err(macula_workload::Error::other)`"
+    note = "to roll the request back and give the caller the `{Self}`, add `#[request(typed_error)]`",
+    note = "to give the caller only its text, use `.map_err(macula_workload::Error::other)`"
 )]
 pub trait MethodError: Into<crate::Error> {}
 
@@ -38,4 +39,9 @@ impl<T: Into<crate::Error>> MethodError for T {}
 /// Converts the result of a method into that of a request.
 pub fn convert_error<T>(result: Result<T, impl MethodError>) -> crate::Result<T> {
     result.map_err(Into::into)
+}
+
+/// Returns the error in the reply of a method with `#[request(typed_error)]`.
+pub fn error_in<T, E: Debug>(reply: &Result<T, E>) -> Option<&dyn Debug> {
+    reply.as_ref().err().map(|error| -> &dyn Debug { error })
 }

@@ -14,6 +14,8 @@ use macula_platform::entity::{
     TurnOutcome, with_references,
 };
 use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::context::{EntityContext, ProvidedValues};
 use super::cron::unwrap_tick;
@@ -28,37 +30,65 @@ const WARNED_FIELDS_MAX: usize = 64;
 /// Function that decodes a request, handles it, and encodes the reply.
 pub(super) type RequestFn<E> = for<'a> fn(
     Bytes,
+    RequestSource,
     &'a mut DecodedState<E>,
     &'a mut EntityContext<E>,
-) -> BoxFuture<'a, Result<Bytes, Error>>;
+) -> BoxFuture<'a, Result<EncodedReply, Error>>;
+
+/// Sender of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestSource {
+    Call,
+    /// A message or a reminder, whose reply has no receiver.
+    Background,
+}
+
+/// Reply of a handler, with its effect on the changes of the request.
+pub(super) enum EncodedReply {
+    Commits(Bytes),
+    /// The reply has a [typed error](Request::typed_error).
+    RollsBack(Bytes),
+}
 
 pub(super) fn handle<'a, E: Entity, R: Request<E>>(
     body: Bytes,
+    source: RequestSource,
     state: &'a mut DecodedState<E>,
     cx: &'a mut EntityContext<E>,
-) -> BoxFuture<'a, Result<Bytes, Error>> {
+) -> BoxFuture<'a, Result<EncodedReply, Error>> {
     Box::pin(async move {
         let request = request::decode::<E, R>(&body)?;
         let access =
             if R::IS_READ_ONLY { StateAccess::Shared(R::name()) } else { StateAccess::Exclusive };
         let state = with_references(|| state.lend(access));
         let state = state.map_err(|error| unencodable(&cx.address, &error))?;
-        let reason = match request.handle(state, cx).await {
-            Ok(reply) => match wire::encode_readable(&reply) {
-                Ok(reply) => match wire::validate(&reply, &REPLY_LIMITS) {
-                    Ok(()) => return Ok(reply),
-                    Err(error) => format!("no caller accepts the reply: {error}"),
-                },
-                Err(error) => format!("the reply cannot be encoded: {error}"),
+
+        let result = match request.handle(state, cx).await {
+            Ok(reply) => match (R::typed_error(&reply), source) {
+                (None, _) => encode_reply(&reply).map(EncodedReply::Commits),
+                (Some(_), RequestSource::Call) => encode_reply(&reply).map(EncodedReply::RollsBack),
+                // A success would drop the message, and no one would learn that it had no effect.
+                (Some(error), RequestSource::Background) => Err(format!("{error:?}")),
             },
             Err(crate::Error::Entity(cycle @ Error::Cycle(_))) => return Err(cycle),
-            Err(error) => format!("{error:?}"),
+            Err(error) => Err(format!("{error:?}")),
         };
 
-        let kind = E::KIND;
-        let name = R::name();
-        Err(Error::Failed(format!("{kind}/{} has failed to handle {name}: {reason}", cx.id())))
+        result.map_err(|reason| {
+            let kind = E::KIND;
+            let name = R::name();
+            Error::Failed(format!("{kind}/{} has failed to handle {name}: {reason}", cx.id()))
+        })
     })
+}
+
+/// Returns an encoded reply, or the reason why no caller could get it.
+fn encode_reply<T: Serialize + DeserializeOwned>(reply: &T) -> Result<Bytes, String> {
+    let reply = wire::encode_readable(reply)
+        .map_err(|error| format!("the reply cannot be encoded: {error}"))?;
+    wire::validate(&reply, &REPLY_LIMITS)
+        .map_err(|error| format!("no caller accepts the reply: {error}"))?;
+    Ok(reply)
 }
 
 /// Function that returns the same bytes for all encodings of a request.
@@ -192,6 +222,15 @@ struct TypedInstance<E> {
     decoded: Option<DecodedState<E>>,
 }
 
+impl<E: Entity> TypedInstance<E> {
+    /// Drops a value that the handler may have changed, so that the next turn decodes the stored state.
+    fn roll_back(&mut self, state: DecodedState<E>) {
+        if !state.may_differ() {
+            self.decoded = Some(state);
+        }
+    }
+}
+
 impl<E: Entity> EntityInstance for TypedInstance<E> {
     fn handle(&mut self, mut turn: EntityTurn) -> BoxFuture<'_, Result<TurnOutcome, Error>> {
         Box::pin(async move {
@@ -199,6 +238,8 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
             let kind = &self.kind;
             let address = &turn.address;
             let handler = kind.handler_of(&turn)?;
+            let source =
+                if turn.is_call() { RequestSource::Call } else { RequestSource::Background };
 
             // A handler that fails may leave the value half changed, so the cache stays empty while the handler runs.
             // The cached value counts only if the host passes the bytes that belong to it.
@@ -220,13 +261,15 @@ impl<E: Entity> EntityInstance for TypedInstance<E> {
                 turn.user,
             );
             *cx.actions.get_mut() = actions;
-            let result = handler(turn.message.body, &mut state, &mut cx).await;
-            let reply = match result {
-                Ok(reply) => reply,
+            let reply = match handler(turn.message.body, source, &mut state, &mut cx).await {
+                Ok(EncodedReply::Commits(reply)) => reply,
+                // To the host, this is a call that has changed nothing. So it stores the reply for retries and keys as any other.
+                Ok(EncodedReply::RollsBack(reply)) => {
+                    self.roll_back(state);
+                    return Ok(TurnOutcome { reply, ..TurnOutcome::default() });
+                }
                 Err(error) => {
-                    if !state.may_differ() {
-                        self.decoded = Some(state);
-                    }
+                    self.roll_back(state);
                     return Err(error);
                 }
             };

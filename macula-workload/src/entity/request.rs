@@ -1,5 +1,7 @@
 //! Traits that `#[entity]` or a program implements: the state of an entity, and its requests.
 
+use std::fmt::Debug;
+
 use macula_core::wire;
 pub(super) use macula_platform::entity::STATE_REQUEST;
 use macula_platform::entity::{EntityMessage, Error};
@@ -61,7 +63,8 @@ pub trait Entity: Default + Serialize + DeserializeOwned + Send + 'static {
 /// }
 /// ```
 pub trait Request<E: Entity>: Serialize + DeserializeOwned + Send + 'static {
-    /// Type of the reply. For an outcome that callers handle, such as an illegal move, use a `Result`.
+    /// Type of the reply. For an outcome that callers handle, such as an illegal move, use a `Result` with
+    /// [`typed_error`](Self::typed_error).
     type Reply: Serialize + DeserializeOwned + Send;
 
     /// True if the request is only for reminders and messages. The owner then refuses each call with [`Error::Forbidden`].
@@ -79,6 +82,15 @@ pub trait Request<E: Entity>: Serialize + DeserializeOwned + Send + 'static {
     fn name() -> &'static str {
         let path = std::any::type_name::<Self>().split('<').next().unwrap_or_default();
         path.rsplit(':').next().unwrap_or(path)
+    }
+
+    /// Returns the error in a reply that rolls the request back. `#[request(typed_error)]` implements this for a `Result`.
+    ///
+    /// A caller gets such a reply as any other, but nothing of the request is committed. A message or a reminder has no caller, so
+    /// it fails with the text of the error, and is repeated. By default, each reply commits.
+    #[must_use]
+    fn typed_error(_reply: &Self::Reply) -> Option<&dyn Debug> {
+        None
     }
 
     /// Handles the request. An entity handles one request at a time.

@@ -20,6 +20,7 @@ mod shared_reads;
 mod state;
 mod stores;
 mod times;
+mod typed_errors;
 mod users;
 mod versions;
 

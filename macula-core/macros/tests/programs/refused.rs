@@ -74,6 +74,8 @@ impl Order {
     async fn reserved(&self) {}
     #[request(name = "A", name = "B")] //~ given twice
     async fn twice(&self) {}
+    #[request(typed_error)]
+    async fn untyped(&self) -> Result<u8> { Ok(1) } //~ name the error
     #[request(privat)] //~ unknown option
     async fn misspelled(&self) {}
     #[request(private = false)] //~ takes no value

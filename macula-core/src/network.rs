@@ -140,6 +140,22 @@ pub trait RequestClient: Debug + Send + Sync {
         timeout: Duration,
     ) -> BoxedFuture<'a, Result<Bytes, RequestClientError>>;
 
+    /// As [`call`](Self::call), for a short request with a short response that must not wait behind other calls on the connection,
+    /// such as a heartbeat. The request may overtake earlier ones.
+    ///
+    /// # Errors
+    ///
+    /// [`RequestClientError`].
+    #[doc(hidden)]
+    fn call_urgently<'a>(
+        &'a self,
+        node: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxedFuture<'a, Result<Bytes, RequestClientError>> {
+        self.call(node, request, timeout)
+    }
+
     /// Returns the time that is left for the call that the current task answers, or `None` if it answers none.
     fn time_left(&self) -> Option<Duration> {
         None

@@ -66,6 +66,21 @@ impl Mesh {
     }
 }
 
+impl RemotePortClient {
+    fn send<'a>(
+        &'a self,
+        call: OutboundCall<'a>,
+        request: Bytes,
+    ) -> BoxedFuture<'a, Result<Bytes, PortError>> {
+        Box::pin(async move {
+            let len_max = self.calling.body_len_max();
+            let body = encode(&request, len_max).map_err(port_error)?;
+            let response = call.send(body).await.map_err(port_error)?;
+            decode(&response, len_max).map_err(port_error)
+        })
+    }
+}
+
 impl RequestClient for RemotePortClient {
     fn call<'a>(
         &'a self,
@@ -73,13 +88,17 @@ impl RequestClient for RemotePortClient {
         request: Bytes,
         timeout: Duration,
     ) -> BoxedFuture<'a, Result<Bytes, PortError>> {
-        Box::pin(async move {
-            let len_max = self.calling.body_len_max();
-            let body = encode(&request, len_max).map_err(port_error)?;
-            let call = OutboundCall::new(&self.calling, node, &self.name, timeout);
-            let response = call.send(body).await.map_err(port_error)?;
-            decode(&response, len_max).map_err(port_error)
-        })
+        self.send(OutboundCall::new(&self.calling, node, &self.name, timeout), request)
+    }
+
+    fn call_urgently<'a>(
+        &'a self,
+        node: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxedFuture<'a, Result<Bytes, PortError>> {
+        let call = OutboundCall::new(&self.calling, node, &self.name, timeout);
+        self.send(OutboundCall { is_urgent: true, ..call }, request)
     }
 
     fn time_left(&self) -> Option<Duration> {

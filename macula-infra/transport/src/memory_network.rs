@@ -1,15 +1,19 @@
 //! Network in memory, for nodes that share one tokio runtime.
 //!
 //! A paused runtime jumps to its next timer, so idle time costs nothing. The network of turmoil steps through each
-//! millisecond instead. Datagrams arrive at once and in order, and are lost only if no socket has their address.
+//! millisecond instead. Datagrams arrive at once and in order, and are lost only if no socket has their address, unless their sender
+//! has a [limited bandwidth](MemoryNetwork::limit_bandwidth).
 
 use core::task::{Context, Poll};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
+use macula_core::clock::{Clock as _, TokioClock};
 use parking_lot::Mutex;
+use tokio::time::sleep_until;
 
 use super::datagram_queue::DatagramQueue;
 use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
@@ -17,14 +21,45 @@ use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 /// Port of a socket that only dials.
 const DIAL_PORT: u16 = 49_152;
 
-/// Sockets by their addresses. Clones are the same network.
+/// Longest wait for a limited link. Further datagrams are lost, as in the buffer of a router.
+const LINK_WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// Sockets and the links of their hosts. Clones are the same network.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryNetwork(Arc<Mutex<BTreeMap<SocketAddr, Weak<DatagramQueue>>>>);
+pub struct MemoryNetwork {
+    sockets: Arc<Mutex<BTreeMap<SocketAddr, Weak<DatagramQueue>>>>,
+    uplinks: Arc<Mutex<BTreeMap<IpAddr, LimitedUplink>>>,
+}
+
+#[derive(Debug)]
+struct LimitedUplink {
+    byte_time: Duration,
+    /// Time at which all accepted datagrams have left.
+    free_at: Instant,
+}
+
+impl LimitedUplink {
+    /// Returns the time at which a datagram arrives; `None` if it is lost.
+    fn accept(&mut self, len: usize) -> Option<Instant> {
+        let now = TokioClock.now();
+        if self.free_at > now + LINK_WAIT_MAX {
+            return None;
+        }
+        self.free_at = self.free_at.max(now) + self.byte_time * u32::try_from(len).ok()?;
+        Some(self.free_at)
+    }
+}
 
 impl MemoryNetwork {
+    /// Limits the bytes that a host sends in a second, to all others together.
+    pub fn limit_bandwidth(&self, host: IpAddr, bytes_per_s: u32) {
+        let byte_time = Duration::from_secs(1) / bytes_per_s.max(1);
+        self.uplinks.lock().insert(host, LimitedUplink { byte_time, free_at: TokioClock.now() });
+    }
+
     /// Disconnects all sockets that a host has now. They neither send nor receive any more.
     pub fn unplug(&self, host: IpAddr) {
-        self.0.lock().retain(|address, _| address.ip() != host);
+        self.sockets.lock().retain(|address, _| address.ip() != host);
     }
 
     /// Binds a socket, in place of an earlier one with the address.
@@ -33,7 +68,7 @@ impl MemoryNetwork {
             address.set_port(DIAL_PORT);
         }
         let queue = Arc::<DatagramQueue>::default();
-        self.0.lock().insert(address, Arc::downgrade(&queue));
+        self.sockets.lock().insert(address, Arc::downgrade(&queue));
         MemorySocket { network: self.clone(), address, queue }
     }
 }
@@ -59,7 +94,7 @@ impl DatagramSocket for MemorySocket {
     }
 
     fn send(&self, Segments { envelope, bytes, .. }: Segments<'_>) -> bool {
-        let queues = self.network.0.lock();
+        let queues = self.network.sockets.lock();
         let is_plugged =
             queues.get(&self.address).is_some_and(|own| own.as_ptr() == Arc::as_ptr(&self.queue));
         if !is_plugged {
@@ -68,9 +103,22 @@ impl DatagramSocket for MemorySocket {
         let receiver = queues.get(&envelope.remote).and_then(Weak::upgrade);
         drop(queues);
 
-        if let Some(receiver) = receiver {
-            receiver.push(DatagramAddresses::of(self.address), bytes);
+        let Some(receiver) = receiver else { return true };
+
+        let from = DatagramAddresses::of(self.address);
+        let mut uplinks = self.network.uplinks.lock();
+        let Some(uplink) = uplinks.get_mut(&self.address.ip()) else {
+            receiver.push(from, bytes);
             receiver.wake();
+            return true;
+        };
+        if let Some(arrival) = uplink.accept(bytes.len()) {
+            let bytes = bytes.to_vec();
+            drop(tokio::spawn(async move {
+                sleep_until(arrival.into()).await;
+                receiver.push(from, &bytes);
+                receiver.wake();
+            }));
         }
         true
     }

@@ -11,7 +11,7 @@ use serde_bytes::ByteArray;
 /// Kind of traffic with a long-lived stream of its own. The number is the first byte of the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
-    /// The connection itself.
+    /// The connection itself, and short messages that must not wait behind others, such as heartbeats.
     Control = 0,
     /// Calls and their responses.
     Rpc = 1,

@@ -234,13 +234,18 @@ impl RaftPeerClient {
         }
         let node = self.target.node().map_err(|_none| RaftPeerError::WrongMember)?;
 
+        let is_urgent = body.is_urgent();
         let group = log.group();
         let generations = Some(generations.with(self.target));
         let request = RaftRequest { from: *own, to: self.target, group, generations, body };
         let encoded = wire::write(&request).map_err(RaftPeerError::Unwritable)?;
 
         let timeout = timeout + round_trips(&**call, node) + self.network.stall_allowance();
-        let response = call.call(node, encoded, timeout).await?;
+        let response = if is_urgent {
+            call.call_urgently(node, encoded, timeout).await?
+        } else {
+            call.call(node, encoded, timeout).await?
+        };
         match wire::read(&response).map_err(RaftPeerError::Unreadable)? {
             RaftResponse::WrongMember => Err(RaftPeerError::WrongMember),
             response => Ok(response),

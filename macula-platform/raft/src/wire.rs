@@ -58,6 +58,21 @@ pub(super) enum RaftRequestBody {
     Generation,
 }
 
+impl RaftRequestBody {
+    /// Returns true for a [`heartbeat`] and for the requests of an election. A busy link must not depose a leader, or prevent one.
+    pub(super) const fn is_urgent(&self) -> bool {
+        match self {
+            Self::Append(request) => request.entries.is_empty() && request.prev_log_id.is_none(),
+            Self::Vote(..) | Self::PreVote(_) => true,
+            Self::TimeoutNow(_)
+            | Self::Chunk(_)
+            | Self::HasMember(_)
+            | Self::Promises
+            | Self::Generation => false,
+        }
+    }
+}
+
 /// Chunk of a snapshot, which is installed once it is complete.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotChunk {

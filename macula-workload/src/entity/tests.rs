@@ -16,6 +16,7 @@ mod labels;
 mod large_states;
 mod lossy_types;
 mod projections;
+mod saturated_links;
 mod shared_reads;
 mod state;
 mod stores;

@@ -28,6 +28,9 @@ use super::wire::{BULK, BulkReply, CallRequest, FAILURE, REPLY};
 /// Maximum number of open requests of one peer. Further ones are refused.
 const REQUESTS_MAX: usize = 8_192;
 
+/// Number of further open requests that have to be urgent.
+const URGENT_RESERVE: usize = 256;
+
 /// Maximum number of responses of the greatest length that wait on one connection.
 const BODIES_MAX: usize = 4;
 
@@ -45,6 +48,9 @@ struct InboundCallEntry {
     cancelled: CancellationToken,
     _guard: ConnectionGuard,
 }
+
+/// Sink for the urgent requests of a peer: those to a port that have come on the control lane. Their responses take that lane too.
+struct UrgentResponses(Arc<InboundCalls>);
 
 /// Requests of one connection's peer.
 pub(super) struct InboundCalls {
@@ -71,8 +77,8 @@ impl InboundCalls {
     }
 
     /// Handles a request.
-    pub(super) fn called(&self, link: &Arc<PeerConnection>, frame: &Frame) {
-        let Some((request, call)) = self.open(link, frame) else { return };
+    pub(super) fn called(&self, link: &Arc<PeerConnection>, lane: Lane, frame: &Frame) {
+        let Some((request, call)) = self.open(link, lane, frame) else { return };
 
         let purpose = if is_port(request.to) { MemoryPurpose::Port } else { MemoryPurpose::Call };
         match link.memory().try_take(purpose, CALL_LEN + decoded_len(request.body)) {
@@ -99,7 +105,7 @@ impl InboundCalls {
         about: Frame,
         body: BodyReader,
     ) {
-        let Some((request, call)) = self.open(&link, &about) else { return };
+        let Some((request, call)) = self.open(&link, Lane::Rpc, &about) else { return };
 
         let len_max = link.body_len_max();
         let len = (request.bulk_len.unwrap_or_default(), len_max);
@@ -139,13 +145,14 @@ impl InboundCalls {
     fn open<'a>(
         &self,
         link: &Arc<PeerConnection>,
+        lane: Lane,
         frame: &'a Frame,
     ) -> Option<(CallRequest<'a>, Arc<InboundCall>)> {
         let arrived = TokioClock.now();
         let request = from_body::<CallRequest<'_>>(&frame.body, link.limits())
             .map_err(|error| CallError::Unsupported(format!("malformed request: {error}")));
         let opened = request.and_then(|request| {
-            let call = self.try_open(link, frame.id, &request, arrived)?;
+            let call = self.try_open(link, lane, frame.id, &request, arrived)?;
             Ok((request, call))
         });
         match opened {
@@ -160,23 +167,30 @@ impl InboundCalls {
     fn try_open(
         &self,
         link: &Arc<PeerConnection>,
+        lane: Lane,
         id: u64,
         request: &CallRequest<'_>,
         arrived: Instant,
     ) -> Result<Arc<InboundCall>, CallError> {
         self.served.authorize_call(link.peer(), request.to)?;
-        let sink = self.me.upgrade().ok_or(CallError::Interrupted(Interruption::Dropped))?;
+        let me = self.me.upgrade().ok_or(CallError::Interrupted(Interruption::Dropped))?;
+
+        // On a saturated link, other calls fill the table and the queue. An urgent response passes that queue.
+        let is_urgent = lane == Lane::Control && is_port(request.to);
+        let open_max = if is_urgent { REQUESTS_MAX + URGENT_RESERVE } else { REQUESTS_MAX };
+        let sink: Arc<dyn CallResponseSink> =
+            if is_urgent { Arc::new(UrgentResponses(me)) } else { me };
 
         let busy = |reason| Err(CallError::Refused(CallRefusal::Busy(reason)));
         let cancelled = CancellationToken::new();
         {
             let mut open = self.open.lock();
-            if open.len() >= REQUESTS_MAX || open.contains_key(&id) {
+            if open.len() >= open_max || open.contains_key(&id) {
                 return busy(format!(
                     "the maximum of {REQUESTS_MAX} open requests of one node is reached"
                 ));
             }
-            if self.queue.is_high() {
+            if self.queue.is_high() && !is_urgent {
                 return busy("too many responses are unread".to_owned());
             }
             let guard = link.acquire_for_peer();
@@ -376,6 +390,28 @@ impl CallResponseSink for InboundCalls {
             let failure = error.to_wire().within(link.limits().frame_len_max);
             self.put(&link, (FAILURE, HeaderFlags::default(), id), &failure, true);
         }
+    }
+}
+
+impl CallResponseSink for UrgentResponses {
+    fn accepted(&self) {
+        self.0.accepted();
+    }
+
+    fn reply(&self, id: u64, response: &dyn Encodes) -> Result<(), CallError> {
+        let head = (REPLY, HeaderFlags::default(), id);
+        if let Some(link) = self.0.link.upgrade()
+            && response.send(link.lane(Lane::Control), head).is_ok()
+        {
+            self.0.sent(id, true);
+            return Ok(());
+        }
+        // The usual way has the limits for a response that is long, or has to wait.
+        self.0.reply(id, response)
+    }
+
+    fn fail(&self, id: u64, error: &CallError) {
+        self.0.fail(id, error);
     }
 }
 

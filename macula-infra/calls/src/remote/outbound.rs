@@ -37,6 +37,9 @@ use crate::trace;
 /// Delay before a call that waits for its node asks the pool for a connection again.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
+/// Maximum length of an urgent request, in bytes. A longer one would delay the other frames of the control lane.
+const URGENT_LEN_MAX: usize = 4 << 10;
+
 /// Target and options of an outbound call.
 #[derive(Debug, Clone)]
 pub struct OutboundCall<'a> {
@@ -54,6 +57,8 @@ pub struct OutboundCall<'a> {
     pub waits_for_capacity: bool,
     /// True if the call waits until the node can be reached.
     pub waits: bool,
+    /// True if a short request to a port takes the control lane, where it waits behind no other call.
+    pub is_urgent: bool,
 }
 
 /// Encodes a request.
@@ -101,7 +106,16 @@ impl<'a> OutboundCall<'a> {
     #[must_use]
     pub fn new(calling: &'a CallContext, node: NodeId, name: &'a str, timeout: Duration) -> Self {
         let headers = Headers::default();
-        Self { calling, node, name, headers, timeout, waits_for_capacity: true, waits: false }
+        Self {
+            calling,
+            node,
+            name,
+            headers,
+            timeout,
+            waits_for_capacity: true,
+            waits: false,
+            is_urgent: false,
+        }
     }
 
     /// Sends the request and waits for the response.
@@ -307,8 +321,14 @@ impl PendingRemoteRequest<'_> {
         if len > max {
             return Err(EncodeError::TooLong { len, max }.into());
         }
-        link.lane(Lane::Rpc)
-            .send((CALL, HeaderFlags::default(), self.id), &self.request(body, None))
+
+        let head = (CALL, HeaderFlags::default(), self.id);
+        let request = self.request(body, None);
+        let is_urgent = self.call.is_urgent && len <= URGENT_LEN_MAX;
+        if is_urgent && link.lane(Lane::Control).send(head, &request).is_ok() {
+            return Ok(());
+        }
+        link.lane(Lane::Rpc).send(head, &request)
     }
 
     /// Sends a request that fits in a frame. For a longer one, returns the stream for its body, on

@@ -287,9 +287,9 @@ pub(super) fn lost(link: &PeerConnection) -> CallError {
 }
 
 impl ConnectionHandler for Calls {
-    fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
+    fn frame(&self, link: &Arc<PeerConnection>, lane: Lane, frame: Frame) {
         match frame.kind {
-            CALL => self.inbound.called(link, &frame),
+            CALL => self.inbound.called(link, lane, &frame),
             REPLY => self.on_response(frame.id, Ok(frame.body)),
             FAILURE => self.failed(link, &frame),
             CANCEL => self.inbound.cancel(frame.id),

@@ -23,6 +23,9 @@ use crate::wire::StoreMarker;
 /// Number of times that a request to the store and its response wait for a thread.
 const WAITS: u32 = 4;
 
+/// Time after which a repeated check of the embedded store passes without its read. That read times out later.
+const EMBEDDED_READ_WAIT: Duration = Duration::from_secs(2);
+
 pub(super) struct StoreCheck {
     pub(super) runtime: EntityRuntime,
     pub(super) inbox: InputQueue<Input>,
@@ -63,11 +66,16 @@ impl StoreCheck {
             }
             Ok::<_, Error>(store)
         });
+        // The embedded store has no id.
+        let is_embedded = marker.id.is_empty();
+        let has_worked = self.store.lock().is_some();
         let store = tokio::select! {
             biased;
             store = &mut open => store,
-            // The embedded store has no id. If that store is silent, the lease ends.
-            () = self.report_silence(), if !marker.id.is_empty() => open.await,
+            () = self.report_silence(), if !is_embedded => open.await,
+            // If the embedded store is silent, the lease ends. A read that only waits behind other calls is no reason to give up
+            // the shards. A refusal comes at once.
+            () = sleep(EMBEDDED_READ_WAIT), if is_embedded && has_worked => parts.stores.open_marked(marker).await,
         }?;
 
         for (kind, hosted) in &kinds {

@@ -44,7 +44,12 @@ pub(super) async fn exchange(
 ) -> Result<KvResponse, RequestClientError> {
     let encoded = write(request).map_err(|error| RequestClientError::Refused(error.to_string()))?;
     let timeout = timeout.saturating_add(transfer_time(encoded.len()) + round_trips(call, voter));
-    let response = call.call(voter, encoded, timeout.min(left)).await;
+    // A renewal may need the status of the voters to find their leader.
+    let response = if request.is_renewal() || matches!(request, KvRequest::Status) {
+        call.call_urgently(voter, encoded, timeout.min(left)).await
+    } else {
+        call.call(voter, encoded, timeout.min(left)).await
+    };
     if matches!(request, KvRequest::Status) {
         record_denial(call, voter, response.as_ref().err());
     }

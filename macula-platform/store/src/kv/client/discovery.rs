@@ -100,6 +100,8 @@ pub(super) struct VoterDirectory {
 #[derive(Debug, Default)]
 struct KnownVoters {
     leader: Option<NodeId>,
+    /// Leader that has last answered. Unlike `leader`, it stays after a failed request.
+    last_leader: Option<NodeId>,
     /// Voters to ask, and the index of the next one.
     voters: Vec<NodeId>,
     next: usize,
@@ -252,7 +254,16 @@ impl VoterDirectory {
     pub(super) fn on_leader_response(&self, leader: NodeId, group: Option<MemberId>) {
         let mut known = self.known.lock();
         known.leader = Some(leader);
+        known.last_leader = Some(leader);
         known.used = known.used.or(group);
+    }
+
+    /// Returns the voter that the renewal of a lease tries first.
+    ///
+    /// On a saturated link, other requests time out and give up the leader, although it still answers renewals, which are urgent.
+    pub(super) fn first_for_renewal(&self) -> Option<NodeId> {
+        let known = self.known.lock();
+        known.leader.or(known.last_leader)
     }
 
     /// Records a failed attempt, and the voter that may lead instead. Returns true if another voter can be asked
@@ -382,6 +393,7 @@ impl VoterDirectory {
                 );
                 known.used = Some(chosen);
                 known.leader = None;
+                known.last_leader = None;
             }
             return;
         }

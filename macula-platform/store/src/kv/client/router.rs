@@ -203,7 +203,13 @@ impl VoterRouter {
             // A client without known voters has none to fall back on, so its search gets more time.
             let search =
                 if voters.cluster().is_some() { SEARCH_TIMEOUT } else { SEARCH_TIMEOUT * 2 };
-            let to = match voters.next(target, timeout.max(left.min(search))).await {
+            let is_new_renewal = request.is_renewal() && pending.attempts == 0;
+            let preferred = if is_new_renewal { voters.first_for_renewal() } else { None };
+            let next = match preferred {
+                Some(voter) => Ok(voter),
+                None => voters.next(target, timeout.max(left.min(search))).await,
+            };
+            let to = match next {
                 Ok(voter) => voter,
                 Err(none) => {
                     let reason = none.to_string();

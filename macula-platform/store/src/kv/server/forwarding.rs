@@ -81,7 +81,12 @@ impl StoreServer {
 
         let timeout = self.0.call.time_left().unwrap_or(FORWARD_TIMEOUT);
         let unknown = |reason| KvErrorResponse::Unknown { reason, leader: None };
-        match self.0.call.call(to, encoded, timeout).await {
+        let response = if is_renewal {
+            self.0.call.call_urgently(to, encoded, timeout).await
+        } else {
+            self.0.call.call(to, encoded, timeout).await
+        };
+        match response {
             Ok(response) => wire::read(&response).map_err(|error| unknown(error.to_string())),
             Err(RequestClientError::Forbidden(reason)) => {
                 if let Some(rights) = caller.rights() {

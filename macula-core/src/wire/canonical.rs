@@ -1,4 +1,4 @@
-//! MessagePack writer that sorts collections without an order, so that equal values have equal bytes.
+//! MessagePack writer that sorts the sets and maps without an order, so that equal values have equal bytes.
 //!
 //! Apart from the order, the bytes are those of [`encode`](super::encode).
 
@@ -37,7 +37,7 @@ fn path_of<T>() -> &'static str {
     std::any::type_name::<T>().split('<').next().unwrap_or_default().trim_start_matches('&')
 }
 
-/// Returns true if the order of a collection has no meaning. To serde a hash set is a list, so only its type tells them apart.
+/// Returns true if the order of a container has no meaning. To serde a hash set is a list, so only its type tells them apart.
 ///
 /// A type of the program keeps its order, whatever its name is.
 fn is_unordered<I>() -> bool {
@@ -48,8 +48,8 @@ fn is_unordered<I>() -> bool {
 }
 
 impl SortingSerializer {
-    fn collection(self, is_map: bool) -> EncodedCollection {
-        EncodedCollection {
+    fn compound(self, is_map: bool) -> EncodedCompound {
+        EncodedCompound {
             serializer: self,
             is_map,
             is_sorted: false,
@@ -58,8 +58,8 @@ impl SortingSerializer {
         }
     }
 
-    fn variant(self, name: &str, is_map: bool) -> Result<EncodedCollection, Error> {
-        Ok(EncodedCollection { out: variant_header(name)?, ..self.collection(is_map) })
+    fn variant(self, name: &str, is_map: bool) -> Result<EncodedCompound, Error> {
+        Ok(EncodedCompound { out: variant_header(name)?, ..self.compound(is_map) })
     }
 }
 
@@ -79,13 +79,13 @@ macro_rules! scalars {
 impl Serializer for SortingSerializer {
     type Ok = Vec<u8>;
     type Error = Error;
-    type SerializeSeq = EncodedCollection;
-    type SerializeTuple = EncodedCollection;
-    type SerializeTupleStruct = EncodedCollection;
-    type SerializeTupleVariant = EncodedCollection;
-    type SerializeMap = EncodedCollection;
-    type SerializeStruct = EncodedCollection;
-    type SerializeStructVariant = EncodedCollection;
+    type SerializeSeq = EncodedCompound;
+    type SerializeTuple = EncodedCompound;
+    type SerializeTupleStruct = EncodedCompound;
+    type SerializeTupleVariant = EncodedCompound;
+    type SerializeMap = EncodedCompound;
+    type SerializeStruct = EncodedCompound;
+    type SerializeStructVariant = EncodedCompound;
 
     scalars! {
         serialize_bool: bool, serialize_char: char, serialize_str: &str,
@@ -115,7 +115,7 @@ impl Serializer for SortingSerializer {
     }
 
     fn serialize_unit_struct(self, _name: &str) -> Encoded {
-        Ok(self.collection(false).finish())
+        Ok(self.compound(false).finish())
     }
 
     fn serialize_unit_variant(self, _name: &str, _index: u32, variant: &str) -> Encoded {
@@ -141,16 +141,16 @@ impl Serializer for SortingSerializer {
         Ok([variant_header(variant)?, value.serialize(self)?].concat())
     }
 
-    fn serialize_seq(self, _len: Option<usize>) -> Result<EncodedCollection, Error> {
-        Ok(self.collection(false))
+    fn serialize_seq(self, _len: Option<usize>) -> Result<EncodedCompound, Error> {
+        Ok(self.compound(false))
     }
 
-    fn serialize_tuple(self, _len: usize) -> Result<EncodedCollection, Error> {
-        Ok(self.collection(false))
+    fn serialize_tuple(self, _len: usize) -> Result<EncodedCompound, Error> {
+        Ok(self.compound(false))
     }
 
-    fn serialize_tuple_struct(self, _name: &str, _len: usize) -> Result<EncodedCollection, Error> {
-        Ok(self.collection(false))
+    fn serialize_tuple_struct(self, _name: &str, _len: usize) -> Result<EncodedCompound, Error> {
+        Ok(self.compound(false))
     }
 
     fn serialize_tuple_variant(
@@ -159,16 +159,16 @@ impl Serializer for SortingSerializer {
         _index: u32,
         variant: &str,
         _len: usize,
-    ) -> Result<EncodedCollection, Error> {
+    ) -> Result<EncodedCompound, Error> {
         self.variant(variant, false)
     }
 
-    fn serialize_map(self, _len: Option<usize>) -> Result<EncodedCollection, Error> {
-        Ok(EncodedCollection { is_sorted: self.sorts_all_maps, ..self.collection(true) })
+    fn serialize_map(self, _len: Option<usize>) -> Result<EncodedCompound, Error> {
+        Ok(EncodedCompound { is_sorted: self.sorts_all_maps, ..self.compound(true) })
     }
 
-    fn serialize_struct(self, _name: &str, _len: usize) -> Result<EncodedCollection, Error> {
-        Ok(self.collection(true))
+    fn serialize_struct(self, _name: &str, _len: usize) -> Result<EncodedCompound, Error> {
+        Ok(self.compound(true))
     }
 
     fn serialize_struct_variant(
@@ -177,13 +177,12 @@ impl Serializer for SortingSerializer {
         _index: u32,
         variant: &str,
         _len: usize,
-    ) -> Result<EncodedCollection, Error> {
+    ) -> Result<EncodedCompound, Error> {
         self.variant(variant, true)
     }
 
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Encoded {
-        let mut all =
-            EncodedCollection { is_sorted: is_unordered::<I>(), ..self.collection(false) };
+        let mut all = EncodedCompound { is_sorted: is_unordered::<I>(), ..self.compound(false) };
         for element in elements {
             all.push(&element)?;
         }
@@ -195,7 +194,7 @@ impl Serializer for SortingSerializer {
         entries: I,
     ) -> Encoded {
         let is_sorted = self.sorts_all_maps || is_unordered::<I>();
-        let mut all = EncodedCollection { is_sorted, ..self.collection(true) };
+        let mut all = EncodedCompound { is_sorted, ..self.compound(true) };
         for (key, value) in entries {
             all.push(&key)?;
             all.push_value(&value)?;
@@ -205,17 +204,17 @@ impl Serializer for SortingSerializer {
 }
 
 /// Array or map that is being written.
-pub(super) struct EncodedCollection {
+pub(super) struct EncodedCompound {
     serializer: SortingSerializer,
     is_map: bool,
     is_sorted: bool,
-    /// Bytes before the collection.
+    /// Bytes before the value.
     out: Vec<u8>,
     /// Elements, or keys with their values.
     entries: Vec<Vec<u8>>,
 }
 
-impl EncodedCollection {
+impl EncodedCompound {
     fn push<T: Serialize + ?Sized>(&mut self, element: &T) -> Result<(), Error> {
         self.entries.push(element.serialize(self.serializer)?);
         Ok(())
@@ -241,10 +240,10 @@ impl EncodedCollection {
     }
 }
 
-/// Implements traits of serde for collections. Each has a method for an element, or for a field with its name.
-macro_rules! collections {
-    ($($collection:ident: $method:ident $(($name:ident))?),*) => {$(
-        impl ser::$collection for EncodedCollection {
+/// Implements traits of serde for compound values. Each has a method for an element, or for a field with its name.
+macro_rules! compounds {
+    ($($compound:ident: $method:ident $(($name:ident))?),*) => {$(
+        impl ser::$compound for EncodedCompound {
             type Ok = Vec<u8>;
             type Error = Error;
 
@@ -260,7 +259,7 @@ macro_rules! collections {
     )*};
 }
 
-collections! {
+compounds! {
     SerializeSeq: serialize_element,
     SerializeTuple: serialize_element,
     SerializeTupleStruct: serialize_field,
@@ -269,7 +268,7 @@ collections! {
     SerializeStructVariant: serialize_field(name)
 }
 
-impl ser::SerializeMap for EncodedCollection {
+impl ser::SerializeMap for EncodedCompound {
     type Ok = Vec<u8>;
     type Error = Error;
 

@@ -1,4 +1,4 @@
-//! The CRDT suite: cost of updates compared with plain collections, bytes on the wire, cost of anti-entropy for each
+//! The CRDT suite: cost of updates compared with plain containers, bytes on the wire, cost of anti-entropy for each
 //! key that differs, and growth of memory.
 
 mod beside;

@@ -1,7 +1,7 @@
 //! The heap of a program whose global allocator is [`MiMalloc`]: its size, and the return of freed memory.
 //!
 //! The allocator has no thread. So an idle process returns nothing, and each thread keeps some megabytes of empty pages,
-//! until that thread asks for a collection.
+//! until that thread asks for a garbage collection.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -39,7 +39,7 @@ pub fn spawn_release(runtime: Handle, ended: impl Future<Output = ()> + Send + '
     tokio::spawn(async move {
         let mut ended = std::pin::pin!(ended);
         while tokio::time::timeout(RELEASE_INTERVAL, &mut ended).await.is_err() {
-            // The first collection takes long after a large deletion, so no worker makes it. The idle threads for
+            // The first of these takes long after a large deletion, so no worker makes it. The idle threads for
             // blocking work take jobs in turn, so each of them returns its own pages after some intervals.
             drop(runtime.spawn_blocking(collect).await);
             drop(runtime.spawn(async { collect() }).await);

@@ -181,7 +181,7 @@ fn encoding_by_position_keeps_the_fields_of_a_similar_element() {
 }
 
 #[test]
-fn collection_keeps_its_order_whatever_its_name_is() {
+fn container_keeps_its_order_whatever_its_name_is() {
     #[derive(Deserialize)]
     struct HashSet(Vec<u8>);
 

@@ -53,7 +53,7 @@ pub(super) struct Supervised<A: Actor> {
 #[derive(Default)]
 pub(super) struct MessageDelivery {
     /// True if messages from ractor's mailbox go to the queue, and not to the actor.
-    is_collecting: AtomicBool,
+    is_transferring: AtomicBool,
     /// End that waits until ractor's mailbox is counted. No code of the actor runs meanwhile.
     abrupt_end: Mutex<Option<AbruptEnd>>,
 }
@@ -220,7 +220,7 @@ impl<A: Actor> Supervised<A> {
     #[cold]
     fn end_after_count(&self, end: AbruptEnd) {
         self.record.refuse_messages(self.incarnation);
-        self.delivery.is_collecting.store(true, Ordering::Relaxed);
+        self.delivery.is_transferring.store(true, Ordering::Relaxed);
         *self.delivery.abrupt_end.lock() = Some(end);
         self.guard.drain_actor();
     }
@@ -260,8 +260,8 @@ impl<A: Actor> Supervised<A> {
             self.record.discard_all(chain);
             step = self.record.step();
         }
-        let is_collecting = matches!(step, QueueStep::Collect);
-        self.delivery.is_collecting.store(is_collecting, Ordering::Relaxed);
+        let is_transferring = matches!(step, QueueStep::Transfer);
+        self.delivery.is_transferring.store(is_transferring, Ordering::Relaxed);
 
         match step {
             QueueStep::Handle(queued) => return Ok(Some(queued)),
@@ -272,7 +272,7 @@ impl<A: Actor> Supervised<A> {
                     message.map(|message| MailboxEntry::new(message, MailboxSender::ActorRef))
                 );
             }
-            QueueStep::Collect | QueueStep::Idle | QueueStep::Discard(_) => {}
+            QueueStep::Transfer | QueueStep::Idle | QueueStep::Discard(_) => {}
             QueueStep::WaitUntil(deadline) => {
                 guarded.stop_timer.get_or_insert_with(|| self.wake_at(deadline));
             }
@@ -314,7 +314,7 @@ impl<A: Actor> Supervised<A> {
         }
     }
 
-    /// Handles the queue after a `drain` that came during a collection, and so has found ractor's mailbox empty.
+    /// Handles the queue after a `drain` that came during a transfer, and so has found ractor's mailbox empty.
     async fn finish_drain(
         &self,
         myself: &ActorRef<A::Msg>,
@@ -403,8 +403,8 @@ impl<A: Actor> PlainActor for Supervised<A> {
         message: A::Msg,
         guarded: &mut Self::State,
     ) -> impl Future<Output = Result<(), ActorProcessingErr>> + Send {
-        if self.delivery.is_collecting.load(Ordering::Relaxed) {
-            self.record.collect(&mut guarded.expected, message);
+        if self.delivery.is_transferring.load(Ordering::Relaxed) {
+            self.record.transfer(&mut guarded.expected, message);
             return ActorHandler { code: None, has_waited: false };
         }
 
@@ -435,7 +435,7 @@ impl<A: Actor> PlainActor for Supervised<A> {
             // Boxed, because each actor keeps memory for the largest of its handlers.
             Box::pin(self.handle_queued(myself, queued, &mut guarded.state)).await?;
             if self.record.queue().end_handler() {
-                self.delivery.is_collecting.store(true, Ordering::Relaxed);
+                self.delivery.is_transferring.store(true, Ordering::Relaxed);
             }
             return Ok(());
         }

@@ -1,12 +1,12 @@
 //! Messages of one incarnation that wait outside of ractor's mailbox.
 //!
 //! ractor's mailbox cannot be counted, gives no message back, and does not report that one was handled. This queue does.
-//! A *collection* moves all of ractor's mailbox into the queue, and then adds the messages that were sent to the queue
+//! A *transfer* moves all of ractor's mailbox into the queue, and then adds the messages that were sent to the queue
 //! itself. Each wake-up of the actor takes one [`QueueStep`], so a stop or a kill takes effect between any two messages.
 //!
 //! Invariants:
 //!
-//! - `collected` is older than all messages in ractor's mailbox. While it has any, arrivals go to its end.
+//! - `transferred` is older than all messages in ractor's mailbox. While it has any, arrivals go to its end.
 //! - A message leaves `incoming` only after those that were in ractor's mailbox at its send, unless the actor drains.
 //! - While the running actor has a step to take, `is_active` is true: a wake-up is on its way, or follows the handler.
 
@@ -40,8 +40,8 @@ impl<M> MailboxEntry<M> {
 pub(super) enum QueueStep<M> {
     /// Handle a message, and then call [`WorkerQueue::end_handler`].
     Handle(MailboxEntry<M>),
-    /// Pass each message to [`WorkerQueue::collect`], until the next wake-up.
-    Collect,
+    /// Pass each message to [`WorkerQueue::transfer`], until the next wake-up.
+    Transfer,
     /// Handle messages as they arrive.
     Idle,
     /// Handle messages as they arrive, and wake up at the deadline of the stop.
@@ -63,7 +63,7 @@ enum StopMessage {
 
 struct GracefulStop {
     time: FinishTime,
-    /// Number of collections in a row that have found messages which the actor may have caused itself.
+    /// Number of transfers in a row that have found messages which the actor may have caused itself.
     rounds: u32,
     message: StopMessage,
 }
@@ -80,7 +80,7 @@ pub(super) struct PendingSenders {
 }
 
 pub(super) struct WorkerQueue<M> {
-    collected: VecDeque<MailboxEntry<M>>,
+    transferred: VecDeque<MailboxEntry<M>>,
     incoming: VecDeque<MailboxEntry<M>>,
     /// Number of messages in both lists that use the capacity.
     used: usize,
@@ -88,8 +88,8 @@ pub(super) struct WorkerQueue<M> {
     waker: Option<ActorWaker>,
     is_active: bool,
     wants_count: bool,
-    collection: Option<EmptyCheck>,
-    /// Number of incoming messages that are older than the current attempt of the collection.
+    transfer: Option<EmptyCheck>,
+    /// Number of incoming messages that are older than the current attempt of the transfer.
     due: usize,
     stop: Option<Box<GracefulStop>>,
     pub(super) senders: PendingSenders,
@@ -98,13 +98,13 @@ pub(super) struct WorkerQueue<M> {
 impl<M> WorkerQueue<M> {
     pub(super) fn new() -> Self {
         Self {
-            collected: VecDeque::new(),
+            transferred: VecDeque::new(),
             incoming: VecDeque::new(),
             used: 0,
             waker: None,
             is_active: false,
             wants_count: false,
-            collection: None,
+            transfer: None,
             due: 0,
             stop: None,
             senders: PendingSenders::default(),
@@ -112,14 +112,14 @@ impl<M> WorkerQueue<M> {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.collected.len() + self.incoming.len()
+        self.transferred.len() + self.incoming.len()
     }
 
     pub(super) const fn used(&self) -> usize {
         self.used
     }
 
-    /// Returns true from a request for a count until the end of its collection.
+    /// Returns true from a request for a count until the end of its transfer.
     pub(super) const fn is_counting(&self) -> bool {
         self.wants_count
     }
@@ -188,22 +188,22 @@ impl<M> WorkerQueue<M> {
     }
 
     /// Adds a message from ractor's mailbox.
-    pub(super) fn collect(&mut self, queued: MailboxEntry<M>) {
+    pub(super) fn transfer(&mut self, queued: MailboxEntry<M>) {
         self.used += usize::from(queued.origin.uses_capacity());
-        self.collected.push_back(queued);
+        self.transferred.push_back(queued);
         self.note_input();
     }
 
-    /// Notes that ractor's mailbox may have messages, whatever the current attempt of a collection finds.
+    /// Notes that ractor's mailbox may have messages, whatever the current attempt of a transfer finds.
     pub(super) fn note_input(&mut self) {
-        if let Some(check) = &mut self.collection {
+        if let Some(check) = &mut self.transfer {
             check.note_input();
         }
     }
 
     /// Removes the oldest message of a handle.
     pub(super) fn remove_oldest(&mut self) -> Option<MailboxEntry<M>> {
-        let oldest = [&mut self.collected, &mut self.incoming].into_iter().find_map(|list| {
+        let oldest = [&mut self.transferred, &mut self.incoming].into_iter().find_map(|list| {
             let position = list.iter().position(|queued| queued.origin.uses_capacity())?;
             list.remove(position)
         })?;
@@ -213,7 +213,7 @@ impl<M> WorkerQueue<M> {
 
     /// Removes the next message, without regard to ractor's mailbox.
     pub(super) fn pop(&mut self) -> Option<MailboxEntry<M>> {
-        let next = self.collected.pop_front().or_else(|| self.incoming.pop_front())?;
+        let next = self.transferred.pop_front().or_else(|| self.incoming.pop_front())?;
         self.used -= usize::from(next.origin.uses_capacity());
         Some(next)
     }
@@ -225,70 +225,70 @@ impl<M> WorkerQueue<M> {
         // A draining actor ends when ractor's mailbox is empty, so that mailbox has to come last.
         let status = self.waker.as_ref().map(|waker| waker.actor.get_status());
         if status == Some(ActorStatus::Draining) && !gives_up {
-            self.collection = None;
+            self.transfer = None;
             self.wants_count = false;
             self.is_active = self.len() > 0;
             let idle = self.stop_deadline().map_or(QueueStep::Idle, QueueStep::WaitUntil);
             return self.pop().map_or(idle, QueueStep::Handle);
         }
 
-        // A stop that gives up collects once more, so that all lost messages are counted.
-        let needs_messages = self.collected.is_empty() && self.has_work();
-        match &self.collection {
-            Some(check) if check.is_done() => self.end_collection(),
-            Some(_) => return self.attempt_collection(),
+        // A stop that gives up makes one more transfer, so that all lost messages are counted.
+        let needs_messages = self.transferred.is_empty() && self.has_work();
+        match &self.transfer {
+            Some(check) if check.is_done() => self.end_transfer(),
+            Some(_) => return self.attempt_transfer(),
             None if self.wants_count || gives_up || needs_messages => {
-                return self.attempt_collection();
+                return self.attempt_transfer();
             }
-            None => return self.next_collected(),
+            None => return self.next_transferred(),
         }
 
         if gives_up {
             return QueueStep::Stop;
         }
-        self.step_of_stop().unwrap_or_else(|| self.next_collected())
+        self.step_of_stop().unwrap_or_else(|| self.next_transferred())
     }
 
-    /// Continues after the handler of a step. Returns true if arriving messages still have to be collected.
+    /// Continues after the handler of a step. Returns true if arriving messages still have to be transferred.
     pub(super) fn end_handler(&mut self) -> bool {
         self.is_active = false;
         if self.has_work() {
             self.wake();
         }
-        !self.collected.is_empty()
+        !self.transferred.is_empty()
     }
 
     fn has_work(&self) -> bool {
         self.len() > 0 || self.wants_count || self.stop.is_some()
     }
 
-    fn attempt_collection(&mut self) -> QueueStep<M> {
+    fn attempt_transfer(&mut self) -> QueueStep<M> {
         if let Some(waker) = &self.waker {
-            self.collection.get_or_insert_default().attempt(waker);
+            self.transfer.get_or_insert_default().attempt(waker);
         }
         self.due = self.incoming.len();
-        QueueStep::Collect
+        QueueStep::Transfer
     }
 
-    fn end_collection(&mut self) {
-        self.collection = None;
+    fn end_transfer(&mut self) {
+        self.transfer = None;
         self.wants_count = false;
         let due = self.due.min(self.incoming.len());
-        self.collected.extend(self.incoming.drain(..due));
+        self.transferred.extend(self.incoming.drain(..due));
     }
 
-    fn next_collected(&mut self) -> QueueStep<M> {
-        if self.collected.is_empty() && !self.incoming.is_empty() {
-            return self.attempt_collection();
+    fn next_transferred(&mut self) -> QueueStep<M> {
+        if self.transferred.is_empty() && !self.incoming.is_empty() {
+            return self.attempt_transfer();
         }
-        self.is_active = !self.collected.is_empty();
+        self.is_active = !self.transferred.is_empty();
         self.pop().map_or(QueueStep::Idle, QueueStep::Handle)
     }
 
-    /// Returns the action of a stop after a collection, or `None` if a message comes first.
+    /// Returns the action of a stop after a transfer, or `None` if a message comes first.
     fn step_of_stop(&mut self) -> Option<QueueStep<M>> {
         let is_empty = self.len() == 0;
-        let has_handle_messages = self.collected.iter().any(|queued| queued.origin.is_handle());
+        let has_handle_messages = self.transferred.iter().any(|queued| queued.origin.is_handle());
         let PendingSenders { tasks, sources, references } = self.senders;
         let stop = self.stop.as_mut()?;
 
@@ -321,14 +321,14 @@ impl<M> WorkerQueue<M> {
     /// Ends a chain of the actor's messages to itself. The results of work that has begun are still handled.
     fn cut_chain(&mut self) -> Option<QueueStep<M>> {
         let is_result = |queued: &MailboxEntry<M>| queued.origin == MailboxSender::Sequence;
-        let has_results = self.collected.iter().chain(&self.incoming).any(is_result);
+        let has_results = self.transferred.iter().chain(&self.incoming).any(is_result);
         if !has_results && self.senders.tasks + self.senders.sources == 0 {
             return Some(QueueStep::Stop);
         }
 
         let (results, chain): (VecDeque<_>, VecDeque<_>) =
-            std::mem::take(&mut self.collected).into_iter().partition(is_result);
-        self.collected = results;
+            std::mem::take(&mut self.transferred).into_iter().partition(is_result);
+        self.transferred = results;
         self.used -= chain.iter().filter(|queued| queued.origin.uses_capacity()).count();
         (!chain.is_empty()).then_some(QueueStep::Discard(chain))
     }

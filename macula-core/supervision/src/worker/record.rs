@@ -3,7 +3,7 @@
 //! A message of a handle waits in one of three places:
 //!
 //! - In ractor's mailbox, by default. There it keeps its order with all other messages.
-//! - In the [`WorkerQueue`] of the incarnation, after a collection, or if the mailbox has to take messages back.
+//! - In the [`WorkerQueue`] of the incarnation, after a transfer, or if the mailbox has to take messages back.
 //! - In the stash, between two incarnations.
 //!
 //! Each accepted message is handled, or is counted as a dead letter. Messages are dropped without the lock, because a drop
@@ -383,7 +383,7 @@ impl<M> WorkerRecord<M> {
     }
 
     /// Moves a message from ractor's mailbox to the queue.
-    pub(super) fn collect(&self, expected: &mut ExpectedMessages<M>, message: M) {
+    pub(super) fn transfer(&self, expected: &mut ExpectedMessages<M>, message: M) {
         let mut state = self.state.lock();
         if expected.batch.is_empty() {
             std::mem::swap(&mut expected.batch, &mut state.sent);
@@ -394,7 +394,7 @@ impl<M> WorkerRecord<M> {
             self.counts.taken.fetch_add(1, Ordering::SeqCst);
         }
         state.recount.was_needed |= origin == MailboxSender::Ambiguous;
-        state.queue.collect(MailboxEntry::new(message, origin));
+        state.queue.transfer(MailboxEntry::new(message, origin));
     }
 
     /// Sends the item of a sequence, past the capacity. The channel gets a value when its handler has succeeded.

@@ -1,8 +1,8 @@
-//! Count of the messages of handles in ractor's mailbox, between two collections.
+//! Count of the messages of handles in ractor's mailbox, between two transfers.
 //!
 //! ractor's mailbox has no length, and does not say who sent a message. Messages arrive in the order of their sends. So a
 //! message whose variant differs from that of the oldest listed one is from an `ActorRef`. A message of the same variant
-//! may be either, and is counted in place of the listed one. The count is then too low, until a collection reads the
+//! may be either, and is counted in place of the listed one. The count is then too low, until a transfer reads the
 //! mailbox. [`Recount`] decides how soon that is.
 //!
 //! The actor takes the list in batches, so it seldom shares a lock with senders.
@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 
 use crate::clock::{Clock as _, TokioClock};
 
-/// Time for one message above which a collection adds little to its cost.
+/// Time for one message above which a transfer adds little to its cost.
 const SLOW_MESSAGE: Duration = Duration::from_micros(20);
 
-/// Maximum number of collections in a row that are left out for speed.
+/// Maximum number of transfers in a row that are left out for speed.
 const SKIPPED_MAX: u32 = 32;
 
 /// Sender of a message.
@@ -100,20 +100,20 @@ impl<M> ExpectedMessages<M> {
     }
 }
 
-/// Schedule of the collections that correct the count: one for each `capacity` messages of handles.
+/// Schedule of the transfers that correct the count: one for each `capacity` messages of handles.
 ///
-/// A collection doubles the cost of a trivial message. So most are left out for a fast actor whose count was always right.
+/// A transfer doubles the cost of a trivial message. So most are left out for a fast actor whose count was always right.
 #[derive(Default)]
 pub(super) struct Recount {
     sent: usize,
     skipped: u32,
     last: Option<Instant>,
-    /// True once a collection has found an ambiguous message.
+    /// True once a transfer has found an ambiguous message.
     pub(super) was_needed: bool,
 }
 
 impl Recount {
-    /// Notes a message of a handle. Returns true if a collection is due.
+    /// Notes a message of a handle. Returns true if a transfer is due.
     #[inline]
     pub(super) fn note_sent(&mut self, capacity: usize) -> bool {
         self.sent += 1;

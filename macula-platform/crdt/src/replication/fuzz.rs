@@ -67,7 +67,7 @@ pub fn messages_of(change: &KeyDelta) -> Vec<Vec<u8>> {
         Message::Offer { session: 1, common: 2, ids: vec![3, 4] },
         Message::Paged { session: 1, after: Some(key()), slots: vec![states()], last: true },
         Message::Report { round: 1, members: 2, context: context(), live },
-        Message::Resync { collection: GcRound::default(), known: Some(context()), ancestry },
+        Message::Resync { gc_round: GcRound::default(), known: Some(context()), ancestry },
         Message::Read { read: 1, key: key(), digests: vec![change.delta.state.digest()] },
         Message::ReadResult { read: 1, other: Some((states(), context())) },
     ];

@@ -12,23 +12,23 @@
 //! changes. Departed replicas without live dots also leave the context, which no change can
 //! express. For that, all members must report that they have no live dots of these replicas either.
 //! They must also have seen all updates of these replicas, so that none can still arrive. This is a
-//! *collection*. It begins an [epoch], which is part of every message, so that no message from
+//! *GC round*. It begins an [epoch], which is part of every message, so that no message from
 //! before is accepted afterwards.
 //!
 //! The last incarnation of each member that has written stays in the context. So a member whose
 //! files were restored from an earlier copy can be told which of its updates are known.
 //!
-//! # Members that missed collections
+//! # Members that missed GC rounds
 //!
 //! Each garbage collection begins an *epoch*, and messages of other epochs are ignored. A member
-//! that missed one collection is sent it, and applies it too. An evicted member that missed more
+//! that missed one GC round is sent it, and applies it too. An evicted member that missed more
 //! must resynchronize. It keeps only its own updates that no other member knew, and takes
 //! everything else from the others. So it brings back nothing that was removed meanwhile.
 //!
 //! A node that enters an epoch, in one of these ways or as a new member, is sent the last
-//! collection. So each member can forward it to the next.
+//! GC round. So each member can forward it to the next.
 //!
-//! A member that was *not* evicted cannot miss more than one collection, because each collection
+//! A member that was *not* evicted cannot miss more than one GC round, because each GC round
 //! waits for all members. The exception is a member whose files were restored from a backup. All
 //! members had seen all data of such a copy. So the member retains what it has written since it was
 //! restored, and what it has removed since. The same holds for an evicted node whose epoch had ended
@@ -251,7 +251,7 @@ impl Replica {
         // A possible member that has not reported yet may have data that this group is about to
         // forget.
         let is_complete = self.missing_reports().is_empty() && self.possible_members() == 0
-            || planted!(self.bug, super::ReplicationDefect::EarlyCollection);
+            || planted!(self.bug, super::ReplicationDefect::EarlyGcRound);
         let members = self.group.members.hash();
         let round = self.stability.round.take_if(|round| {
             is_complete && round.members == members && round.is_covered_by(self.bucket.context())
@@ -268,14 +268,14 @@ impl Replica {
         let others = self.group.members.holders().filter(|member| *member != self.node);
         let others: Vec<u64> = others.collect();
         let before = self.group.epoch;
-        let collection = GcRound { before, by: count(others.len()) + 1, departed };
-        if collection.epoch() <= before {
+        let gc_round = GcRound { before, by: count(others.len()) + 1, departed };
+        if gc_round.epoch() <= before {
             // No later epoch exists.
             return;
         }
 
-        self.collect(now, &collection);
-        let message = Message::Collect { collection, ancestry: self.group.ancestry.clone() };
+        self.collect(now, &gc_round);
+        let message = Message::Collect { gc_round, ancestry: self.group.ancestry.clone() };
         others.into_iter().for_each(|member| self.send(member, &message));
     }
 
@@ -302,14 +302,14 @@ impl Replica {
             self.stability.compaction = Some(compaction);
             self.timers.set(Timer::Compact, now + ms(SCAN_PAUSE_MS));
         } else if compaction.is_settled {
-            // The scan is complete, and no replica waits for its collection. So `begin_survey` can
+            // The scan is complete, and no replica waits for its GC round. So `begin_survey` can
             // skip surveys until the member table or the context changes.
             self.stability.compacted = Some((compaction.members, compaction.surveyed));
         }
         self.push_all(now);
     }
 
-    /// Returns `true` if a node of a group has missed more than the last collection of this group, or
+    /// Returns `true` if a node of a group has missed more than the last GC round of this group, or
     /// has collected different replicas.
     pub(crate) fn has_missed_too_much(
         &self,
@@ -317,7 +317,7 @@ impl Replica {
         ancestry: &GroupAncestry,
     ) -> bool {
         let group = &self.group;
-        group.ancestry.is_too_old(group.epoch, group.collection.before, epoch, ancestry)
+        group.ancestry.is_too_old(group.epoch, group.gc_round.before, epoch, ancestry)
     }
 
     /// Records that the states of this epoch are still missing. The other members may be gone, so
@@ -328,10 +328,10 @@ impl Replica {
 
     /// Sends a node that is in an earlier epoch what it has missed.
     pub(crate) fn send_epoch(&mut self, to: u64, epoch: GcGeneration, theirs: &GroupAncestry) {
-        let collection = self.group.collection.clone();
+        let gc_round = self.group.gc_round.clone();
         let ancestry = self.group.ancestry.clone();
         if !self.has_missed_too_much(epoch, theirs) {
-            return self.send(to, &Message::Collect { collection, ancestry });
+            return self.send(to, &Message::Collect { gc_round, ancestry });
         }
 
         let now = self.wall_clock.map(|(now, _)| now);
@@ -344,7 +344,7 @@ impl Replica {
         }
 
         let known = self.known_updates(to, epoch);
-        self.send(to, &Message::Resync { collection, known, ancestry });
+        self.send(to, &Message::Resync { gc_round, known, ancestry });
     }
 
     /// Returns the known updates of a node that is in an earlier epoch; `None` if the node is not in the member table.
@@ -359,44 +359,44 @@ impl Replica {
         let mut known = context.of_node(node);
         known.join(evicted);
         if was_member_after(evicted, epoch.number()) {
-            // The collection that has ended the node's epoch waited for all its updates. The record lacks those that were collected.
+            // The GC round that has ended the node's epoch waited for all its updates. The record lacks those that were collected.
             return Some(known_of_member(&known, current));
         }
         Some(known)
     }
 
-    /// Handles a collection that another member reports.
+    /// Handles a GC round that another member reports.
     pub(crate) fn on_collect(
         &mut self,
         now: Instant,
         from: u64,
-        collection: &GcRound,
+        gc_round: &GcRound,
         ancestry: &GroupAncestry,
     ) {
         let is_other_group = !self.group.ancestry.shares(ancestry);
-        let is_next = collection.before == self.group.epoch;
-        if collection.epoch() > self.group.epoch && (is_next || is_other_group) {
+        let is_next = gc_round.before == self.group.epoch;
+        if gc_round.epoch() > self.group.epoch && (is_next || is_other_group) {
             // This member leaves its group for the other one. The remaining members of its group
             // have missed nothing there, except those that had missed something before.
             if is_other_group {
                 self.catch_up(now);
-                self.group.ancestry.cross(self.group.epoch, collection.epoch(), ancestry);
+                self.group.ancestry.cross(self.group.epoch, gc_round.epoch(), ancestry);
             }
-            self.collect(now, collection);
+            self.collect(now, gc_round);
             self.join_ancestry(ancestry);
             self.greet(now, from, true);
         }
     }
 
     /// Forgets the collected replicas, and enters the next epoch.
-    fn collect(&mut self, now: Instant, collection: &GcRound) {
-        let changed = self.bucket.forget(&collection.departed);
+    fn collect(&mut self, now: Instant, gc_round: &GcRound) {
+        let changed = self.bucket.forget(&gc_round.departed);
         let replicas: Vec<ReplicaId> =
-            collection.departed.iter().map(|(replica, _)| *replica).collect();
+            gc_round.departed.iter().map(|(replica, _)| *replica).collect();
         self.buffer.forget(&replicas);
 
-        self.group.epoch = collection.epoch();
-        self.group.collection = collection.clone();
+        self.group.epoch = gc_round.epoch();
+        self.group.gc_round = gc_round.clone();
         if replicas.contains(&self.bucket.replica()) {
             self.begin_incarnation(now);
         }
@@ -442,13 +442,12 @@ impl Replica {
     pub(crate) fn resync(
         &mut self,
         now: Instant,
-        collection: GcRound,
+        gc_round: GcRound,
         known: Option<&DotSet>,
         ancestry: &GroupAncestry,
     ) {
         let group = &self.group;
-        if !ancestry.is_too_old(collection.epoch(), collection.before, group.epoch, &group.ancestry)
-        {
+        if !ancestry.is_too_old(gc_round.epoch(), gc_round.before, group.epoch, &group.ancestry) {
             return;
         }
 
@@ -470,9 +469,9 @@ impl Replica {
         self.loading = LoadState::Waiting(None);
         self.catch_up(now);
 
-        self.group.epoch = collection.epoch();
+        self.group.epoch = gc_round.epoch();
         self.group.ancestry.clone_from(ancestry);
-        self.group.collection = collection;
+        self.group.gc_round = gc_round;
         self.begin_incarnation(now);
 
         // The remaining changes are sent by anti-entropy.

@@ -31,7 +31,7 @@ pub(super) struct ReplicaMetadata {
     pub(super) epoch: GcGeneration,
     pub(super) ancestry: GroupAncestry,
     pub(super) members: BucketMemberTable,
-    pub(super) collection: GcRound,
+    pub(super) gc_round: GcRound,
     /// Updates that were removed here and that other members may still have, until the next
     /// anti-entropy session. Written only if there are any, as earlier releases cannot read them.
     pub(super) removed: DotSet,
@@ -44,7 +44,7 @@ impl ReplicaMetadata {
         self.epoch.encode(&mut out);
         self.ancestry.encode(&mut out);
         self.members.encode(&mut out);
-        self.collection.encode(&mut out);
+        self.gc_round.encode(&mut out);
         if !self.removed.is_empty() {
             out.context(&self.removed);
         }
@@ -57,10 +57,10 @@ impl ReplicaMetadata {
         let epoch = GcGeneration::decode(from)?;
         let ancestry = GroupAncestry::decode(from)?;
         let members = BucketMemberTable::decode(from)?;
-        let collection = GcRound::decode(from)?;
+        let gc_round = GcRound::decode(from)?;
         let removed = if from.has_more() { from.context()? } else { DotSet::default() };
         from.finish()?;
-        Ok(Self { incarnation, epoch, ancestry, members, collection, removed })
+        Ok(Self { incarnation, epoch, ancestry, members, gc_round, removed })
     }
 }
 

@@ -431,7 +431,7 @@ impl Replica {
     fn adopted_weight(&self) -> usize {
         let spans = self.bucket.context().spans_len()
             + self.group.members.spans_len()
-            + self.group.collection.departed.len();
+            + self.group.gc_round.departed.len();
         EMPTY_WEIGHT + self.bucket.weight() + SPAN_WEIGHT * spans
     }
 

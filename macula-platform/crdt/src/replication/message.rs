@@ -100,10 +100,10 @@ pub(crate) enum Message {
     /// Response with the context, and with those replicas.
     Report { round: u64, members: u64, context: DotSet, live: Vec<ReplicaId> },
     /// Garbage collection of replicas, which are forgotten from now on.
-    Collect { collection: GcRound, ancestry: GroupAncestry },
+    Collect { gc_round: GcRound, ancestry: GroupAncestry },
     /// Request to resynchronize, because the receiver was away for too long. The receiver keeps
     /// only its own updates that are not in `known`, and none if that is missing.
-    Resync { collection: GcRound, known: Option<DotSet>, ancestry: GroupAncestry },
+    Resync { gc_round: GcRound, known: Option<DotSet>, ancestry: GroupAncestry },
     /// Request for the states of a key, with the digests of those that the sender has.
     Read { read: u64, key: Arc<str>, digests: Vec<StateDigest> },
     /// Response with the states that differ, and the context of the sender.
@@ -174,8 +174,8 @@ messages! {
     17 Done { [session], success }
     18 Survey { round, [members], departed }
     19 Report { round, [members], context, live }
-    20 Collect { collection, ancestry }
-    21 Resync { collection, known, ancestry }
+    20 Collect { gc_round, ancestry }
+    21 Resync { gc_round, known, ancestry }
     22 Read { read, key, digests }
     23 ReadResult { read, other }
     24 Skewed { ahead_ms }

@@ -126,7 +126,7 @@ impl Replica {
 
     fn has_covered_epoch(&self, epoch: GcGeneration, context: &DotSet) -> bool {
         let seen = self.bucket.context();
-        let last = &self.group.collection;
+        let last = &self.group.gc_round;
         let mut missing = context.minus(seen);
         let is_collected = |replica: &ReplicaId| {
             if epoch >= self.group.epoch {
@@ -134,7 +134,7 @@ impl Replica {
             } else if epoch == last.before {
                 last.departed.iter().any(|(departed, _)| departed == replica)
             } else {
-                // The replicas of earlier collections are no longer known.
+                // The replicas of earlier GC rounds are no longer known.
                 seen.last(*replica) == 0
             }
         };

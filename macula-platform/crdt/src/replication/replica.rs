@@ -70,7 +70,7 @@ pub(super) const BLOCKED_MAX: usize = 16_384;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplicationDefect {
     /// Garbage collection before all members have reported that they have seen the data.
-    EarlyCollection,
+    EarlyGcRound,
     /// Dots of a new replica that an earlier one without memory has used.
     ReusedDots,
     /// No further anti-entropy after the first session.
@@ -608,14 +608,14 @@ impl Replica {
             Message::Hello { .. } => self.on_hello(now, from, header, message),
             Message::NotMember => self.on_not_member(now, from),
             _ if !self.may_be_member(from) => self.greet(now, from, true),
-            Message::Collect { collection, ancestry } => {
-                if self.reserve(|| SPAN_WEIGHT * collection.departed.len()).is_ok() {
-                    self.on_collect(now, from, &collection, &ancestry);
+            Message::Collect { gc_round, ancestry } => {
+                if self.reserve(|| SPAN_WEIGHT * gc_round.departed.len()).is_ok() {
+                    self.on_collect(now, from, &gc_round, &ancestry);
                 }
             }
-            Message::Resync { collection, known, ancestry } => {
-                if self.reserve(|| SPAN_WEIGHT * collection.departed.len()).is_ok() {
-                    self.resync(now, collection, known.as_ref(), &ancestry);
+            Message::Resync { gc_round, known, ancestry } => {
+                if self.reserve(|| SPAN_WEIGHT * gc_round.departed.len()).is_ok() {
+                    self.resync(now, gc_round, known.as_ref(), &ancestry);
                 }
             }
             other => self.on_member_message(now, from, header, other),
@@ -642,9 +642,9 @@ impl Replica {
             return self.greet(now, from, true);
         }
         if header.epoch < self.group.epoch {
-            // A peer that has missed just the last collection gets it. For any other, `send_epoch`
+            // A peer that has missed just the last GC round gets it. For any other, `send_epoch`
             // needs the ancestry from a hello message.
-            if header.epoch != self.group.collection.before {
+            if header.epoch != self.group.gc_round.before {
                 return self.greet(now, from, true);
             }
             return self.send_epoch(from, header.epoch, &GroupAncestry::default());

@@ -1,4 +1,4 @@
-//! Updates and merges of each type in memory, beside the same on a plain collection; and how long a delta is.
+//! Updates and merges of each type in memory, beside the same on a plain container; and how long a delta is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
@@ -33,7 +33,7 @@ const KEY: &str = "bench/key";
 pub(super) fn measure(scale: usize) -> anyhow::Result<Vec<Measure>> {
     let count = (UPDATES / scale).max(100);
     let mut results = scalars(count)?;
-    results.extend(collections(count)?);
+    results.extend(containers(count)?);
     results.extend(merges(scale)?);
     results.extend(deltas(scale)?);
     Ok(results)
@@ -138,7 +138,7 @@ fn scalars(count: usize) -> anyhow::Result<Vec<Measure>> {
     ])
 }
 
-fn collections(count: usize) -> anyhow::Result<Vec<Measure>> {
+fn containers(count: usize) -> anyhow::Result<Vec<Measure>> {
     // Adds and removes elements in turn.
     let at = |turn: usize| element(turn / 2 % ELEMENTS);
     let set = plain(count, |turn, set: &mut BTreeSet<Arc<[u8]>>| {

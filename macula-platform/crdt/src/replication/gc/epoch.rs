@@ -51,7 +51,7 @@ impl GcGeneration {
 /// Garbage collection: the forgotten replicas, each up to its last dot.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct GcRound {
-    /// Epoch that the collection ends.
+    /// Epoch that the GC round ends.
     pub(crate) before: GcGeneration,
     /// Number of members that took part.
     pub(crate) by: u64,
@@ -59,7 +59,7 @@ pub(crate) struct GcRound {
 }
 
 impl GcRound {
-    /// Returns the epoch that the collection begins.
+    /// Returns the epoch that the GC round begins.
     pub(crate) fn epoch(&self) -> GcGeneration {
         let mut out = Encoder::default();
         self.encode(&mut out);
@@ -116,8 +116,8 @@ impl GroupAncestry {
 
     /// Returns `true` if a node of the group `other`, at `epoch`, has missed too much.
     ///
-    /// It has missed more than the last collection of this group, or has collected different
-    /// replicas. The last collection ended the epoch `last`.
+    /// It has missed more than the last GC round of this group, or has collected different
+    /// replicas. The last GC round ended the epoch `last`.
     ///
     /// Nodes of a group that was left counted as members at first. They have missed too much if
     /// they were behind when it was left, or if this group has collected more than once since.
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_collections_produce_different_epochs() {
+    fn concurrent_gc_rounds_produce_different_epochs() {
         let replica = |node| ReplicaId { node, incarnation: 1 };
         let collected =
             |before, by, node| GcRound { before, by, departed: vec![(replica(node), 3)] }.epoch();
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn members_of_left_lineage_are_too_old_only_after_missed_collections() {
+    fn members_of_left_lineage_are_too_old_only_after_missed_gc_rounds() {
         let (mut over, mut other) = (GroupAncestry::default(), GroupAncestry::default());
         over.add_current(1);
         let stayed = over.clone();
@@ -271,7 +271,7 @@ mod tests {
             !over.is_too_old(now, last, epoch(6, 1), &other)
                 && !over.is_too_old(now, last, epoch(9, 1), &other)
         );
-        // Such a node may miss the last of the later collections, but no more.
+        // Such a node may miss the last of the later GC rounds, but no more.
         assert!(!over.is_too_old(epoch(8, 1), epoch(7, 1), epoch(5, 9), &stayed));
         assert!(over.is_too_old(epoch(9, 1), epoch(8, 1), epoch(5, 9), &stayed));
         // A lineage that one member has left is left by all.

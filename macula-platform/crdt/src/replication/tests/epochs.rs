@@ -12,22 +12,22 @@ use crate::replication::message::Message;
 /// The probed node without an incarnation.
 const UNNAMED: ReplicaId = ReplicaId { node: NODE, incarnation: 0 };
 
-fn collection(before: GcGeneration) -> GcRound {
+fn gc_round(before: GcGeneration) -> GcRound {
     GcRound { before, by: 2, departed: Vec::new() }
 }
 
 fn collect(probe: &mut Probe, before: GcGeneration) {
-    probe.say(2, Message::Collect { collection: collection(before), ancestry: lineage(1) });
+    probe.say(2, Message::Collect { gc_round: gc_round(before), ancestry: lineage(1) });
 }
 
 fn resync(probe: &mut Probe, known: Option<DotSet>) {
-    let collection = collection(GcGeneration::numbered(1));
-    probe.say(2, Message::Resync { collection, known, ancestry: lineage(1) });
+    let gc_round = gc_round(GcGeneration::numbered(1));
+    probe.say(2, Message::Resync { gc_round, known, ancestry: lineage(1) });
     assert_eq!(probe.replica.stats().resyncs, 1);
 }
 
 #[test]
-fn replica_applies_only_next_collection_and_aborts_its_session() {
+fn replica_applies_only_next_gc_round_and_aborts_its_session() {
     let mut probe = Probe::connected(&[2]);
     probe.session_with(2);
     for (before, applied) in [(1, 0), (0, 1), (0, 1)] {
@@ -39,7 +39,7 @@ fn replica_applies_only_next_collection_and_aborts_its_session() {
 
 #[test]
 fn push_from_other_epoch_is_answered_but_not_joined() {
-    let first = collection(GcGeneration::default()).epoch();
+    let first = gc_round(GcGeneration::default()).epoch();
     for (epoch, response) in [
         (GcGeneration::default(), "Hello"),
         (first, "Collect"),
@@ -57,7 +57,7 @@ fn push_from_other_epoch_is_answered_but_not_joined() {
 }
 
 #[test]
-fn hello_from_previous_epoch_is_answered_with_collection() {
+fn hello_from_previous_epoch_is_answered_with_gc_round() {
     let mut probe = Probe::connected(&[2, 3]);
     collect(&mut probe, GcGeneration::default());
     for start in [1, 0] {

@@ -41,8 +41,7 @@ fn lies() -> Vec<Message> {
         numbers.insert_to(u64::MAX);
         numbers
     });
-    let collection =
-        GcRound { before: GcGeneration::numbered(most), by: most, departed: Vec::new() };
+    let gc_round = GcRound { before: GcGeneration::numbered(most), by: most, departed: Vec::new() };
     let key = || Arc::from("set");
     let mut table = BucketMemberTable::default();
     for node in 1..5 {
@@ -78,8 +77,8 @@ fn lies() -> Vec<Message> {
         Message::Offer { session: most, common: most, ids: vec![most; 100] },
         Message::Done { session: most, success: true },
         Message::Survey { round: most, members: most, departed: Vec::new() },
-        Message::Collect { collection: collection.clone(), ancestry: ancestry.clone() },
-        Message::Resync { collection, known: None, ancestry },
+        Message::Collect { gc_round: gc_round.clone(), ancestry: ancestry.clone() },
+        Message::Resync { gc_round, known: None, ancestry },
         Message::Members { table },
         Message::Begin { session: most, context: DotSet::default(), keys: most, pages: true },
         Message::Report { round: most, members: most, context: DotSet::default(), live: vec![] },

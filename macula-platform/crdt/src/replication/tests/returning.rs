@@ -79,14 +79,14 @@ fn garbage_collection_waits_for_disconnected_member() {
     }
 }
 
-/// An evicted member that returns after several collections must resynchronize, and brings nothing
+/// An evicted member that returns after several GC rounds must resynchronize, and brings nothing
 /// back.
 fn given_up(seed: u64, bug: Option<ReplicationDefect>) -> Result<World, String> {
     let mut world = three(seed, bug);
     one_is_away(&mut world);
     world.event(Address(0), Event::Retire(4));
     world.run(5 * SECOND);
-    // Once more, so that more than one collection was missed.
+    // Once more, so that more than one GC round was missed.
     world.sim.crash(Address(1));
     world.run(SECOND);
     world.sim.start(Address(1));
@@ -155,7 +155,7 @@ fn removal_is_remembered_only_until_seen_by_all_members() {
 
 #[test]
 fn scenario_detects_early_garbage_collection() {
-    catches(ReplicationDefect::EarlyCollection, &["1 is true in the set"], 4, later_removal);
+    catches(ReplicationDefect::EarlyGcRound, &["1 is true in the set"], 4, later_removal);
 }
 
 /// Causes `times` garbage collections. Each time a node writes an element, loses its data, returns
@@ -188,22 +188,22 @@ fn epoch_of(world: &World, at: u32) -> u64 {
     world.sim.machine(Address(at)).unwrap().replica.stats().epoch
 }
 
-/// Most members lose their data and start a new group, which runs `collections` garbage
+/// Most members lose their data and start a new group, which runs `gc_rounds` garbage
 /// collections. One member of the old group continues, and reconnects to one of the new group only.
 /// Data that the others acknowledge meanwhile survives.
-fn begun_anew(collections: u64) {
+fn begun_anew(gc_rounds: u64) {
     let setup = Setup { seed: 11, nodes: 5, config: config(), disk: |n| n == 3, bug: None };
     let mut world = World::new(setup);
     world.run(2 * SECOND);
-    collected(&mut world, Address(1), 3 + collections);
-    assert!(epoch_of(&world, 2) >= 2 + collections, "{}", epoch_of(&world, 2));
+    collected(&mut world, Address(1), 3 + gc_rounds);
+    assert!(epoch_of(&world, 2) >= 2 + gc_rounds, "{}", epoch_of(&world, 2));
     let others = [0, 1, 3, 4].map(Address);
     world.sim.partition(&[&[Address(2)]]);
     others.into_iter().for_each(|other| world.sim.crash(other));
     others.into_iter().for_each(|other| world.sim.start(other));
     world.run(2 * SECOND);
-    collected(&mut world, Address(1), collections);
-    assert_eq!(epoch_of(&world, 1), collections);
+    collected(&mut world, Address(1), gc_rounds);
+    assert_eq!(epoch_of(&world, 1), gc_rounds);
     world.write(Address(3), "set", ConsistencyLevel::Majority, add(8)).unwrap();
     world.run(4 * SECOND);
     world.sim.partition(&[&[Address(0), Address(2)]]);
@@ -211,7 +211,7 @@ fn begun_anew(collections: u64) {
     world.run(4 * SECOND);
     assert!(world.is_good(written), "{:?}", world.ended.get(&written));
     let epochs = [0, 1, 2].map(|at| epoch_of(&world, at));
-    assert!(epochs[0] == epochs[2] && epochs[1] == collections, "{epochs:?}");
+    assert!(epochs[0] == epochs[2] && epochs[1] == gc_rounds, "{epochs:?}");
     // The writer loses the data again.
     world.sim.crash(Address(3));
     world.heal(30 * SECOND).unwrap();
@@ -227,7 +227,7 @@ fn restarted_group_loses_no_data_to_member_of_earlier_group() {
 
 /// Two parts of a group have given each other up, and each has collected once: not the same.
 #[test]
-fn separate_collections_of_partitioned_members_are_distinguished() {
+fn separate_gc_rounds_of_partitioned_members_are_distinguished() {
     let setup = Setup { seed: 5, nodes: 5, config: config(), disk: |_| false, bug: None };
     let mut world = World::new(setup);
     world.run(2 * SECOND);

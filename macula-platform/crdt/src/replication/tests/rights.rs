@@ -59,7 +59,7 @@ fn messages() -> Vec<Message> {
     let change = Arc::new(increment(&mut remote, "app/theirs"));
     let states = KeyStates::of(&remote, Arc::clone(&change.key));
     let (session, slots, context) = (1, || vec![states.clone()], || dots(STRANGER, 1, 1));
-    let collection =
+    let gc_round =
         |before| GcRound { before: GcGeneration::numbered(before), by: 2, departed: vec![] };
     let (version, incarnation, members, ancestry) = (1, 1, 0, lineage(1));
     let symbols = SymbolRange { from: 0, keys: 0, symbols: Vec::new() };
@@ -84,8 +84,8 @@ fn messages() -> Vec<Message> {
         Message::Done { session, success: true },
         Message::Survey { round: 1, members, departed: Vec::new() },
         Message::Report { round: 1, members, context: context(), live: Vec::new() },
-        Message::Collect { collection: collection(0), ancestry: lineage(1) },
-        Message::Resync { collection: collection(1), known: None, ancestry: lineage(1) },
+        Message::Collect { gc_round: gc_round(0), ancestry: lineage(1) },
+        Message::Resync { gc_round: gc_round(1), known: None, ancestry: lineage(1) },
         Message::Read { read: 1, key: "app/own".into(), digests: Vec::new() },
         Message::ReadResult { read: 1, other: Some((states.clone(), context())) },
         Message::Skewed { ahead_ms: 1 },

@@ -313,8 +313,8 @@ fn compaction_continues_in_steps_unless_members_change() {
 fn collected_replica_writes_as_new_incarnation() {
     let mut pair = ReplicaPair::new(Config::default());
     let old = pair.own.bucket().replica();
-    let collection = GcRound { before: pair.own.group.epoch, by: 2, departed: vec![(old, 0)] };
-    pair.say(&Message::Collect { collection, ancestry: GroupAncestry::default() });
+    let gc_round = GcRound { before: pair.own.group.epoch, by: 2, departed: vec![(old, 0)] };
+    pair.say(&Message::Collect { gc_round, ancestry: GroupAncestry::default() });
     assert!(pair.own.bucket().replica().incarnation > old.incarnation);
 }
 

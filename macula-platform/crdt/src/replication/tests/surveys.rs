@@ -1,4 +1,4 @@
-//! Surveys of the members, and the collections and compactions that their reports allow.
+//! Surveys of the members, and the GC rounds and compactions that their reports allow.
 
 use macula_core::replica::ReplicaId;
 
@@ -74,7 +74,7 @@ fn surveyed_member_reports_and_sends_table_if_it_differs() {
 }
 
 #[test]
-fn collection_follows_complete_reports_of_all_members() {
+fn gc_round_follows_complete_reports_of_all_members() {
     let (mut probe, all) = (surveying(), dots(9, 1, 2));
     let members = probe.replica.group.members.hash();
     report(&mut probe, 6, &all, &[]);
@@ -85,9 +85,9 @@ fn collection_follows_complete_reports_of_all_members() {
     probe.expect_after(STEP_MS, "Survey", &[7]);
     probe.expect("Collect", &[]);
     report(&mut probe, 7, &all, &[]);
-    let collection =
+    let gc_round =
         GcRound { before: GcGeneration::default(), by: 3, departed: vec![(DEPARTED, 2)] };
-    let collect = Message::Collect { collection, ancestry: lineage(1) };
+    let collect = Message::Collect { gc_round, ancestry: lineage(1) };
     assert_eq!(probe.take("Collect"), [(6, collect.clone()), (7, collect)]);
     assert_eq!(probe.due(Timer::Survey), Some(COLLECT_MS));
     assert_eq!(next_round(&mut probe), 2);
@@ -96,10 +96,10 @@ fn collection_follows_complete_reports_of_all_members() {
 }
 
 #[test]
-fn collection_waits_until_surveyor_has_seen_reported_updates() {
+fn gc_round_waits_until_surveyor_has_seen_reported_updates() {
     let (mut probe, mut ahead) = (surveying(), dots(9, 1, 2));
     report(&mut probe, 6, &ahead, &[]);
-    // Only the first complete report counts, so a busy writer cannot delay the collection forever.
+    // Only the first complete report counts, so a busy writer cannot delay the GC round forever.
     for last in [1, 2] {
         ahead.join(&dots(7, 1, last));
         report(&mut probe, 7, &ahead, &[]);
@@ -109,7 +109,7 @@ fn collection_waits_until_surveyor_has_seen_reported_updates() {
 }
 
 #[test]
-fn collection_spares_replica_with_live_or_later_dots() {
+fn gc_round_spares_replica_with_live_or_later_dots() {
     for (last, live) in [(2, vec![DEPARTED]), (3, Vec::new())] {
         let mut probe = surveying();
         probe.replica.claim(&dots(9, 1, last)).unwrap();
@@ -120,7 +120,7 @@ fn collection_spares_replica_with_live_or_later_dots() {
 }
 
 #[test]
-fn collection_is_skipped_in_last_epoch() {
+fn gc_round_is_skipped_in_last_epoch() {
     let (mut probe, all, last) = (surveying(), dots(9, 1, 2), GcGeneration::numbered(u64::MAX));
     (probe.replica.group.epoch, probe.header.epoch) = (last, last);
     report(&mut probe, 6, &all, &[]);
@@ -131,9 +131,9 @@ fn collection_is_skipped_in_last_epoch() {
 }
 
 #[test]
-fn collection_of_another_member_restarts_survey() {
+fn gc_round_of_another_member_restarts_survey() {
     let mut probe = surveying();
-    probe.say(6, Message::Collect { collection: GcRound::default(), ancestry: lineage(1) });
+    probe.say(6, Message::Collect { gc_round: GcRound::default(), ancestry: lineage(1) });
     assert_eq!(next_round(&mut probe), 2);
 }
 

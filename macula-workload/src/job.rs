@@ -103,7 +103,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`Error`] is `Invalid` for an invalid option, and `Forbidden` without the right.
+    /// An [`Error`]: `Invalid` for an invalid option, and `Forbidden` without the right to the queue.
     /// [`AdminError`] if this node has the queue already, or is a bootstrap node.
     pub async fn spawn_queue<J: Job>(&self, queue: Queue<J>) -> crate::Result<StartedChild> {
         self.spawn_queue_spec(QueueSpec::new(queue)).await

@@ -276,9 +276,9 @@ mod tests {
         }
     }
 
-    struct Seat(&'static str, Urgency);
+    struct SeatKey(&'static str, Urgency);
 
-    impl EntityKey for Seat {
+    impl EntityKey for SeatKey {
         type Parts = (String, Urgency);
 
         fn parts(&self) -> Self::Parts {
@@ -287,23 +287,23 @@ mod tests {
     }
 
     /// The same key, as a program of release 0.4.0 has written it.
-    struct EarlierSeat(&'static str, u8);
+    struct EarlierSeatKey(&'static str, u8);
 
-    impl EntityMapKey for EarlierSeat {
+    impl EntityMapKey for EarlierSeatKey {
         fn write_key(&self, key: &mut String) {
             self.0.write_key(key);
             self.1.write_key(key);
         }
     }
 
-    impl From<&EarlierSeat> for LabelValue {
-        fn from(seat: &EarlierSeat) -> Self {
+    impl From<&EarlierSeatKey> for LabelValue {
+        fn from(seat: &EarlierSeatKey) -> Self {
             (seat.0, seat.1).into()
         }
     }
 
-    impl From<EarlierSeat> for LabelValue {
-        fn from(seat: EarlierSeat) -> Self {
+    impl From<EarlierSeatKey> for LabelValue {
+        fn from(seat: EarlierSeatKey) -> Self {
             (&seat).into()
         }
     }
@@ -341,14 +341,14 @@ mod tests {
     #[test]
     fn one_implementation_gives_the_rows_of_the_two_earlier_ones() {
         let key = "a!Pb 10000000000000002";
-        assert_eq!(text_of(&Seat("a b", Urgency::High)), key);
-        assert_eq!(text_of(&EarlierSeat("a b", 2)), key);
-        assert_eq!(Seat::key_shape().unwrap(), "text,int");
+        assert_eq!(text_of(&SeatKey("a b", Urgency::High)), key);
+        assert_eq!(text_of(&EarlierSeatKey("a b", 2)), key);
+        assert_eq!(SeatKey::key_shape().unwrap(), "text,int");
 
         let label = "x/pta!0b i80000000000000000000000000000002 ";
-        let seat = Seat("a b", Urgency::High);
+        let seat = SeatKey("a b", Urgency::High);
         assert_eq!(label_of(&seat), label_of(seat));
-        assert_eq!(label_of(Seat("a b", Urgency::High)), label);
-        assert_eq!(label_of(EarlierSeat("a b", 2)), label);
+        assert_eq!(label_of(SeatKey("a b", Urgency::High)), label);
+        assert_eq!(label_of(EarlierSeatKey("a b", 2)), label);
     }
 }

@@ -15,6 +15,7 @@ use crate::rows::reference::{
     self, CollectionRef, CollectionType, entry_key, index_key, parse_index, split_pair,
 };
 use crate::runtime::{EntityRuntime, EntityRuntimeInternals as _};
+use crate::store::scan::RowScan;
 
 /// Log or map in the state of a stored entity.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +92,10 @@ pub async fn read_entries(
     if keys.is_empty() {
         return Ok(Some(StoredEntryPage::default()));
     }
-    let read = store.range(keys.start, keys.end, max.clamp(1, PAGE_MAX)).await?;
+    let read = RowScan::between(&*store, keys.start, keys.end)
+        .page_rows(max.clamp(1, PAGE_MAX))
+        .first_page()
+        .await?;
 
     let mut page = StoredEntryPage::default();
     for (key, row) in read.rows {

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use macula_core::network::BoxedFuture;
 
+use self::scan::RowScan;
 use crate::error::EntityStoreError;
-use crate::limits::PAGE_ROWS;
 
 /// Length of the values in a page of [`last_rows`], in bytes. A single row may be longer.
 const PAGE_LEN_MAX: usize = 1 << 20;
@@ -159,10 +159,8 @@ pub(crate) async fn last_rows<S: EntityStore + ?Sized>(
     let mut rows = VecDeque::new();
     let mut len = 0;
     let mut has_more = false;
-    let mut next = Some(from);
-    while let Some(from) = next {
-        let page = store.range(from, to.clone(), PAGE_ROWS).await?;
-        next = page.next_key();
+    let mut scan = RowScan::between(store, from, to);
+    while let Some(page) = scan.next_page().await? {
         for (key, value) in page.rows {
             len += value.len();
             rows.push_front((key, value));

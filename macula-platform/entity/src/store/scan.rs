@@ -34,8 +34,8 @@ enum ScanPace {
 /// Reader of a range of rows. Each page is read at its own moment, so a scan is no snapshot.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct RowScan<'a> {
-    store: &'a dyn EntityStore,
+pub(crate) struct RowScan<'a, S: ?Sized = dyn EntityStore + 'a> {
+    store: &'a S,
     /// Keys that are left: from `from` on and before `to`.
     from: String,
     to: String,
@@ -47,9 +47,9 @@ pub(crate) struct RowScan<'a> {
     last_read_at: Option<Instant>,
 }
 
-impl<'a> RowScan<'a> {
+impl<'a, S: EntityStore + ?Sized> RowScan<'a, S> {
     /// Returns a scan of the keys from `from` on and before `to`.
-    pub(crate) fn between(store: &'a dyn EntityStore, from: String, to: String) -> Self {
+    pub(crate) fn between(store: &'a S, from: String, to: String) -> Self {
         Self {
             store,
             from,
@@ -63,7 +63,7 @@ impl<'a> RowScan<'a> {
     }
 
     /// Returns a scan of the keys with a prefix.
-    pub(crate) fn of_prefix(store: &'a dyn EntityStore, prefix: &str) -> Self {
+    pub(crate) fn of_prefix(store: &'a S, prefix: &str) -> Self {
         Self::between(store, prefix.to_owned(), keys::end_of(prefix))
     }
 

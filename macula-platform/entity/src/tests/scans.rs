@@ -20,7 +20,7 @@ async fn store_with(keys: &[&str]) -> MemoryStore {
 }
 
 /// Returns the keys of the next page, with spaces between them.
-async fn next_keys(scan: &mut RowScan<'_>) -> Option<String> {
+async fn next_keys(scan: &mut RowScan<'_, MemoryStore>) -> Option<String> {
     let page = scan.next_page().await.unwrap()?;
     Some(page.rows.into_iter().map(|(key, _)| key).collect::<Vec<_>>().join(" "))
 }

@@ -7,6 +7,7 @@
     reason = "only tests use it"
 )]
 
+mod assertions;
 mod cluster;
 mod faults;
 pub mod host_faults;

@@ -111,11 +111,13 @@ pub(crate) struct SeparateWaits {
     queue: EntityAddress,
     /// The open [`Request::WaitAs`]. It outlasts its pull, because the owner would spend the wake for a job on an abandoned call.
     job_wait: Mutex<Option<BoxedFuture<'static, ()>>>,
+    /// The open [`Request::Watch`], which any cancellation for this worker ends. Abandoned ones would pile up at the owner.
+    watch: Mutex<Option<BoxedFuture<'static, ()>>>,
 }
 
 impl SeparateWaits {
     pub(crate) fn new(entities: EntityRuntime, queue: EntityAddress) -> Self {
-        Self { entities, queue, job_wait: Mutex::default() }
+        Self { entities, queue, job_wait: Mutex::default(), watch: Mutex::default() }
     }
 
     /// Makes the reply of such an owner look like one of this release, and keeps it back for as long. The next pull gets the news.
@@ -156,7 +158,11 @@ impl SeparateWaits {
         if running.is_empty() {
             return pending().await;
         }
-        self.park(&Request::Watch { worker: pull.worker, running }).await;
+
+        let mut open = self.watch.lock().await;
+        open.get_or_insert_with(|| self.park(&Request::Watch { worker: pull.worker, running }))
+            .await;
+        *open = None;
     }
 
     fn park(&self, request: &Request) -> BoxedFuture<'static, ()> {

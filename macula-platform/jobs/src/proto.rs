@@ -17,6 +17,7 @@
 //! 6. Only the reply to the latest pull counts, and only a waiting pull is replaced. A pull that brings the end of an attempt
 //!    waits only if no other attempt runs. So the ends of attempts cannot keep a worker from its replies.
 //! 7. With claims, a wait ends a fifth of the lease after the sending of the last pull that has got a reply.
+//! 8. Liveness: while a pull is needed, a timer is set that sends it.
 //!
 //! # Safety of the lease
 //!
@@ -329,6 +330,16 @@ impl JobPuller {
             // Without this pull, the owner would reserve a job for this worker, and that job would be late.
             PullProgress::Answered(_) => self.is_on_standby(now),
         }
+    }
+
+    /// Asserts invariant 8 after a step.
+    fn assert_live(&self, now: Instant) {
+        let is_planned =
+            || [Timer::Pull, Timer::Late].into_iter().any(|it| self.timers.get(it).is_some());
+        debug_assert!(
+            !self.needs_pull(now) || is_planned(),
+            "no timer sends the next pull: {self:?}"
+        );
     }
 
     /// Returns the time for which the next pull may wait at the owner.
@@ -661,6 +672,7 @@ impl Machine for JobPuller {
         if self.phase == PullerPhase::Stopping && !self.may_have_claims() {
             self.leave(now);
         }
+        self.assert_live(now);
     }
 
     fn handle_timeout(&mut self, now: Instant) {
@@ -681,6 +693,7 @@ impl Machine for JobPuller {
                 Timer::Stop => self.outputs.push_back(Output::Stopped),
             }
         }
+        self.assert_live(now);
     }
 
     fn poll_output(&mut self) -> Option<Output> {

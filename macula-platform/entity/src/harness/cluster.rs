@@ -18,6 +18,7 @@ use macula_platform_store::kv::harness::{Skewed, World};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
+use super::assertions;
 use super::faults::{FaultRates, FaultyPort, FaultyStore, MemoryStore, SharedRates};
 use super::host_faults::{HostFaults, WithFaults};
 use super::system_kind::PlainSystemKind;
@@ -154,6 +155,8 @@ fn runtime<P: HostProgram>(
 impl<P: HostProgram> SimulatedCluster<P> {
     /// Starts a cluster, and waits until its hosts have their shards.
     pub async fn start(hosts: usize, setup: ClusterSetup) -> Self {
+        assertions::record();
+
         let began = TokioClock.now();
         let wall_start = Arc::new(Mutex::new(Duration::from_secs(1_800_000_000)));
         let start = Arc::clone(&wall_start);
@@ -298,7 +301,7 @@ impl<P> Drop for SimulatedCluster<P> {
         let invalid = self.rates.lock().invalid_commit.take();
         assert!(invalid.is_none() || std::thread::panicking(), "an invalid commit: {invalid:?}");
 
-        let violation = self.setup.violation.get();
+        let violation = assertions::take_failure().or_else(|| self.setup.violation.get().cloned());
         assert!(
             violation.is_none() || std::thread::panicking(),
             "a violated invariant: {violation:?}"

@@ -371,9 +371,6 @@ impl ShardHost {
     }
 
     fn send_commits(&mut self) {
-        #[cfg(any(test, feature = "harness"))]
-        let _watch = self.watch_panics();
-
         while let Some((number, commit)) =
             self.commits.poll_commit(&mut self.activations, &self.shards, &mut self.numbers)
         {
@@ -393,8 +390,6 @@ impl Machine for ShardHost {
     type Output = Output;
 
     fn handle(&mut self, now: Instant, input: Input) {
-        #[cfg(any(test, feature = "harness"))]
-        let _watch = self.watch_panics();
         #[cfg(any(test, feature = "harness"))]
         self.open_reads.note_input(&input);
 
@@ -447,9 +442,6 @@ impl Machine for ShardHost {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
-        #[cfg(any(test, feature = "harness"))]
-        let _watch = self.watch_panics();
-
         while let Some(timer) = self.timers.due(now) {
             match timer {
                 Timer::Acquire => self.shards.allow_request(),

@@ -62,7 +62,7 @@ struct StandbyWorker {
     parked_until: Option<Instant>,
     lease_s: u64,
     node: Option<NodeId>,
-    /// Number of its free and its busy slots; zero if it takes no reserved job.
+    /// Number of the claims up to which it takes reserved jobs.
     slots: usize,
     reservation: Option<JobReservation>,
 }
@@ -202,7 +202,7 @@ impl StandbyWorkers {
             // The host may discard this commit, so the worker stays until a request finds its claims gone.
             Some(reservation) => {
                 worker.slots = 0;
-                let had_claims = take_back(txn, *id, reservation.serial);
+                let had_claims = take_back(txn, *id, reservation.serial) > 0;
                 has_returned_jobs |= had_claims;
                 had_claims
             }
@@ -362,9 +362,9 @@ fn can_stand_by(txn: &QueueTxn, pull: &JobPull) -> bool {
     pull.slots > 0 && is_latest && is_valid && compat::may_reserve(pull)
 }
 
-/// Ends the claims for one pull. Returns true if there were any.
-fn take_back(txn: &mut QueueTxn, worker: u64, serial: u64) -> bool {
-    let Some(worker) = txn.record.workers.get_mut(&worker) else { return false };
+/// Ends the claims for one pull. Returns their number.
+fn take_back(txn: &mut QueueTxn, worker: u64, serial: u64) -> usize {
+    let Some(worker) = txn.record.workers.get_mut(&worker) else { return 0 };
     let count_before = worker.claims.len();
 
     // A cancelled job ends with its claim, which only a pull or the lease can do.
@@ -375,7 +375,7 @@ fn take_back(txn: &mut QueueTxn, worker: u64, serial: u64) -> bool {
     for claim in Vec::from_iter(ended) {
         txn.window.set_claimed(claim, false);
     }
-    worker.claims.len() < count_before
+    count_before - worker.claims.len()
 }
 
 fn claim_count(record: &QueueRecord, worker: u64) -> usize {

@@ -13,25 +13,10 @@ const SUMMED_MAX: usize = 256;
 /// First violation that a host has found. The test reads it, because a panic would only restart a supervised host.
 pub(crate) type FirstViolation = Arc<OnceLock<String>>;
 
-/// Guard that makes a panic during its life a violation. So a failed assertion fails the test, whatever the supervisor does.
-pub(super) struct PanicWatch(FirstViolation);
-
-impl Drop for PanicWatch {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.0.get_or_init(|| "an assertion of the host has failed".to_owned());
-        }
-    }
-}
-
 impl ShardHost {
     /// Makes the host check its invariants, if there is a place for the result.
     pub(crate) fn checked(self, violation: Option<FirstViolation>) -> Self {
         Self { violation, ..self }
-    }
-
-    pub(super) fn watch_panics(&self) -> Option<PanicWatch> {
-        self.violation.clone().map(PanicWatch)
     }
 
     /// Checks an entity that stays in memory after its step.
@@ -129,7 +114,6 @@ impl ShardHost {
 
 #[cfg(test)]
 mod tests {
-    use std::panic::{AssertUnwindSafe, catch_unwind};
     use std::time::Duration;
 
     use macula_core::clock::{Clock as _, TokioClock};
@@ -196,18 +180,5 @@ mod tests {
             entity.inbox.note_unread();
         });
         assert_eq!(lost.unwrap(), "cart/a waits for Inbox, which is not going to come");
-    }
-
-    #[test]
-    #[cfg(debug_assertions)]
-    fn broken_premise_is_a_violation_although_its_panic_is_caught() {
-        let now = TokioClock.now();
-        let violation = FirstViolation::default();
-        let mut host = ShardHost::new(Config::default(), (now, Duration::ZERO), 1)
-            .checked(Some(Arc::clone(&violation)));
-
-        let unknown_commit = Input::Committed(7, Ok(()));
-        catch_unwind(AssertUnwindSafe(|| host.handle(now, unknown_commit))).unwrap_err();
-        assert_eq!(violation.get().unwrap(), "an assertion of the host has failed");
     }
 }

@@ -6,10 +6,7 @@
 //! where nodes must agree on an order, from a [hybrid logical clock](hlc). Random numbers come from
 //! seeded [random].
 
-// Design decisions:
-// - `docs/design.md#crates-configuration-and-clocks`
-// - `docs/design.md#certificates-and-trust`
-// - `docs/design.md#own-code-beside-libraries`
+// Design decisions: `macula-core/DESIGN.md`, `docs/design.md`.
 
 pub mod audit;
 mod compat;

@@ -501,10 +501,7 @@
 //! | `postgres` | entities are stored in PostgreSQL, with the setting `entities.postgres_url_file` |
 //! | `test-util` | the module `test`, for `[dev-dependencies]` |
 
-// Design decisions:
-// - `docs/design.md#crates-configuration-and-clocks`
-// - `docs/design.md#operation`
-// - `docs/design.md#own-code-beside-libraries`
+// Design decisions: `docs/design.md`, `macula-workload/operations/DESIGN.md`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc(test(attr(allow(unused), deny(deprecated))))]

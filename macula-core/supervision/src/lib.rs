@@ -168,7 +168,7 @@
 //!   for a supervisor its whole subtree. Only then is its supervisor notified, and only then does a
 //!   replacement start.
 
-// Design decisions: `docs/design.md#supervision`, `docs/design.md#crates-configuration-and-clocks`.
+// Design decisions: `macula-core/supervision/DESIGN.md`, `docs/design.md`.
 
 pub mod actor;
 mod availability;

@@ -3,7 +3,7 @@
 //! [`remote`] calls the actors of a known node, and [`names`] finds the nodes that serve a name. [`rpc`] calls procedures
 //! by name, with single responses or with streams.
 
-// Design decisions: `docs/design.md#calls-procedures-and-streams`.
+// Design decisions: `macula-infra/calls/DESIGN.md`.
 
 #![expect(
     clippy::module_name_repetitions,

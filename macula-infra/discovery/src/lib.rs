@@ -2,9 +2,7 @@
 //!
 //! [`bootstrap`] finds the mesh, and [`membership`] tracks its live nodes. [`dht`] finds nodes, records and providers.
 
-// Design decisions:
-// - `docs/design.md#connection-pool-and-seeds`
-// - `docs/design.md#dht-realms-and-access-rules`
+// Design decisions: `macula-infra/discovery/DESIGN.md`, `macula-infra/peers/DESIGN.md`.
 
 #![expect(
     clippy::module_name_repetitions,

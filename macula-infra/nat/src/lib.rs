@@ -2,7 +2,7 @@
 //!
 //! [`relay`] forwards datagrams to nodes that cannot be dialled, and [`nat`] replaces relayed connections with direct ones.
 
-// Design decisions: `docs/design.md#relays`, `docs/design.md#nat-traversal`.
+// Design decisions: `macula-infra/nat/DESIGN.md`.
 
 #![expect(
     clippy::module_name_repetitions,

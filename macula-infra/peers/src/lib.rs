@@ -3,9 +3,7 @@
 //! [`link`] runs one connection, and passes its frames to the services. [`pool`] keeps one connection to each peer.
 //! [`access`] decides which requests a peer may make.
 
-// Design decisions:
-// - `docs/design.md#connection-pool-and-seeds`
-// - `docs/design.md#dht-realms-and-access-rules`
+// Design decisions: `macula-infra/peers/DESIGN.md`, `macula-infra/discovery/DESIGN.md`.
 
 /// Returns true if a test has planted this bug: `planted!(self.config.bug, bug::PoolDefect::NoSingleFlight)`.
 ///

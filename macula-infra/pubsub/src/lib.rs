@@ -92,7 +92,7 @@
 //! calls a function for each of its messages.
 //! Received messages take memory of their node's budget until the actor has processed them.
 
-// Design decisions: `docs/design.md#publish-and-subscribe`.
+// Design decisions: `macula-infra/pubsub/DESIGN.md`.
 
 #[macro_use(planted)]
 extern crate macula_infra_peers;

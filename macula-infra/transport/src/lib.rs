@@ -8,7 +8,7 @@
 //! Only this crate depends on the QUIC library (RFC 9000, RFC 9001). The layers above see one `Endpoint`,
 //! whatever its network.
 
-// Design decisions: `docs/design.md#transport`, `docs/design.md#certificates-and-trust`.
+// Design decisions: `macula-infra/transport/DESIGN.md`, `macula-core/DESIGN.md`.
 
 mod actor;
 mod admission;

@@ -56,7 +56,7 @@
 //! removal without tombstones; Gonçalves, Almeida, Baquero and Fonte, *Anti-entropy without Merkle
 //! trees, deletes without tombstones* (SRDS 2017), for one context for many keys.
 
-// Design decisions: `docs/design.md#replicated-data-types`, `docs/design.md#replicas-of-a-bucket`.
+// Design decisions: `macula-platform/crdt/DESIGN.md`.
 
 #[macro_use(planted)]
 extern crate macula_platform_storage;

@@ -30,7 +30,7 @@
 //!
 //! Begin with the invariants in `proto/host.rs`.
 
-// Design decisions: `docs/design.md#entities`.
+// Design decisions: `macula-platform/entity/DESIGN.md`.
 
 #[macro_use(planted)]
 extern crate macula_platform_storage;

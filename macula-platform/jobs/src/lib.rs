@@ -16,7 +16,7 @@
 //! | interface to the crate of entities | `queue_kind` |
 //! | earlier releases | `compat` |
 
-// Design decisions: `docs/design.md#jobs`.
+// Design decisions: `macula-platform/jobs/DESIGN.md`.
 
 mod actor;
 mod arrival;

@@ -33,7 +33,7 @@
 //!            machine -> state, snapshots
 //! ```
 
-// Design decisions: `docs/design.md#raft`.
+// Design decisions: `macula-platform/raft/DESIGN.md`.
 
 /// Returns true if a test has planted this bug: `planted!(self.bug(), bug::RaftDefect::TrustsCopies)`.
 ///

@@ -2,7 +2,7 @@
 //!
 //! [`media`] has the folder of a node and the databases in it. Each row is [`checksummed`].
 
-// Design decisions: `docs/design.md#raft`, `docs/design.md#operation`.
+// Design decisions: `macula-platform/raft/DESIGN.md`, `macula-workload/operations/DESIGN.md`.
 
 /// Returns true if a test has planted this bug: `planted!(self.bug, bug::EntityDefect::RepliesBeforeCommit)`.
 ///

@@ -3,10 +3,7 @@
 //! [`kv`] has the store, and [`consensus`] the supervision subtree of a voter or client. [`election`] elects leaders by
 //! leases of the store, and a [`singleton`] runs only on the node of a leader.
 
-// Design decisions:
-// - `docs/design.md#key-value-store`
-// - `docs/design.md#elections-and-singletons`
-// - `docs/design.md#raft`
+// Design decisions: `macula-platform/store/DESIGN.md`, `macula-platform/raft/DESIGN.md`.
 
 #[macro_use(planted)]
 extern crate macula_platform_storage;

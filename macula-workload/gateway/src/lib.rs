@@ -110,7 +110,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc(test(attr(allow(unused))))]
 
-// Design decisions: `docs/design.md#gateway`.
+// Design decisions: `macula-workload/gateway/DESIGN.md`.
 
 mod addresses;
 mod auth;

@@ -5,10 +5,7 @@
 //!
 //! This crate knows neither `Node` nor its configuration. [`admin::NodeContext`] has all that it sees of a node.
 
-// Design decisions:
-// - `docs/design.md#operation`
-// - `docs/design.md#admin-interfaces`
-// - `docs/design.md#own-code-beside-libraries`
+// Design decisions: `macula-workload/operations/DESIGN.md`, `docs/design.md`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]

@@ -11,7 +11,7 @@
 //! | the URL and its options | `url`, `settings` |
 //! | the verification of the server | `tls` |
 
-// Design decisions: `docs/design.md#entities`.
+// Design decisions: `macula-platform/entity/DESIGN.md`.
 
 mod cancel;
 mod checks;

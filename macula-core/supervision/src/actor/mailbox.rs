@@ -202,8 +202,12 @@ impl<M> ActorMailbox<M> {
         if self.demand == Some(DemandState::Dormant) {
             return MessageAdmission::Start;
         }
+        if !self.expects_start() {
+            return MessageAdmission::Unavailable;
+        }
+
         let waiting = self.queued_by_handles + self.postponed.of_handles + self.stash.len();
-        match self.stash_capacity().filter(|_| self.expects_start()) {
+        match self.stash_capacity() {
             Some(capacity) if waiting < capacity => MessageAdmission::Stash,
             Some(capacity) => MessageAdmission::Full { capacity },
             None => MessageAdmission::Unavailable,

@@ -191,7 +191,9 @@ impl SupervisorEffects {
                 drop(listing.send(ChildListing { path: self.path.clone(), children }));
             }
             (AdminEffect::Kill, AdminReply::Child(info)) => {
-                if let Some(child) = self.running(info.key).filter(|_| info.state.has_actor()) {
+                if info.state.has_actor()
+                    && let Some(child) = self.running(info.key)
+                {
                     child.kill(None);
                 }
             }

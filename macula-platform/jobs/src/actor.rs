@@ -28,7 +28,7 @@ use crate::record::JobClaim;
 use crate::rest::WorkerRest;
 use crate::rows::{JobEntry, job_id};
 use crate::signal::{AttemptPhase, AttemptSignal};
-use crate::wire::{JobPull, PullReply, QueueDeclaration, Request, TIMEOUT};
+use crate::wire::{DeclareReply, JobPull, PullReply, QueueDeclaration, Request, TIMEOUT};
 use crate::worker_lease::WorkerLease;
 
 /// Problem of a worker that has [deferred](crate::deferred) results.
@@ -159,17 +159,16 @@ impl QueueLink {
 
     async fn declare(self: Arc<Self>) -> Input {
         if !self.creates_queue {
-            // No tick is ever due.
-            return Input::Declared(Some(u64::MAX));
+            return Input::Declared(Some(DeclareReply { tick_delay: None }));
         }
 
         let is_start = !self.is_declared.load(Ordering::Relaxed);
         let node = self.jobs.0.telemetry.get().map(|telemetry| telemetry.node.clone());
         let declaration =
             QueueDeclaration { is_start, node, ..self.runner.spec.declaration.clone() };
-        let wait_ms = self.send(&mut Request::Declare(declaration), TIMEOUT).await;
-        self.is_declared.fetch_or(wait_ms.is_some(), Ordering::Relaxed);
-        Input::Declared(wait_ms)
+        let reply = self.send(&mut Request::Declare(declaration), TIMEOUT).await;
+        self.is_declared.fetch_or(reply.is_some(), Ordering::Relaxed);
+        Input::Declared(reply)
     }
 
     async fn pull(

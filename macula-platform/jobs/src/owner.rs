@@ -229,8 +229,8 @@ impl Machine for QueueOwner {
                 self.advance(open, now)
             }
             (Event::ReadFailed(error), _) => Err(error),
-            // No request has asked for this read.
             (Event::Rows(_) | Event::Page(_), phase) => {
+                debug_assert!(false, "no request has asked for this read");
                 self.phase = phase;
                 Ok(())
             }

@@ -44,7 +44,7 @@ use crate::deferred::{DEFERRAL, DeferredResults};
 use crate::limits::{PULL_INTERVAL, RESULTS_LEN, STANDBY_TTL, UNCHECKED_SILENCE_S, ceil_ms};
 use crate::record::JobClaim;
 use crate::rows::JobEntry;
-use crate::wire::{AttemptEnd, JobPull, PullReply};
+use crate::wire::{AttemptEnd, DeclareReply, JobPull, PullReply};
 use crate::worker_lease::WorkerLease;
 
 /// Longest time between two declarations.
@@ -78,8 +78,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Input of a worker. A reply is `None` if its request has failed.
 #[derive(Debug)]
 pub(crate) enum Input {
-    /// Time until the next tick, in milliseconds.
-    Declared(Option<u64>),
+    Declared(Option<DeclareReply>),
     Pulled {
         serial: u64,
         reply: Option<PullReply>,
@@ -633,10 +632,11 @@ impl Machine for JobPuller {
     fn handle(&mut self, now: Instant, input: Input) {
         let took_jobs = self.takes_jobs();
         match input {
-            Input::Declared(wait_ms) => {
-                let wait = wait_ms.map_or(4 * RETRY_DELAY, Duration::from_millis);
+            Input::Declared(reply) => {
+                let wait =
+                    reply.map_or(4 * RETRY_DELAY, |it| it.tick_delay.unwrap_or(DECLARE_INTERVAL));
                 self.timers.set(Timer::Declare, now + wait.min(DECLARE_INTERVAL));
-                if wait_ms.is_some() && matches!(self.progress, PullProgress::Undeclared) {
+                if reply.is_some() && matches!(self.progress, PullProgress::Undeclared) {
                     self.progress = PullProgress::Unused;
                     self.pull_by(now);
                 }

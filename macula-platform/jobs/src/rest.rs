@@ -98,11 +98,11 @@ impl WorkerRest {
         }
 
         let input = send.await;
-        if let Input::Declared(Some(wait_ms)) = input {
+        if let Input::Declared(Some(reply)) = input {
             *self.accepted.lock() = Some(AcceptedDeclaration {
                 at: TokioClock.now(),
                 since_epoch: TokioClock.since_epoch(),
-                tick_delay: (wait_ms < u64::MAX).then(|| Duration::from_millis(wait_ms)),
+                tick_delay: reply.tick_delay,
             });
             self.has_declared.notify_one();
         }

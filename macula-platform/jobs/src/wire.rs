@@ -16,7 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::compat::CapabilityFlag;
 use crate::cron::Cron;
 use crate::encoding::encoded_as_tuple;
-use crate::limits::{JOB_LEN_MAX, JOB_USER_LEN_MAX, PULL_INTERVAL, RUNNING_MAX, SCHEDULES_MAX};
+use crate::limits::{
+    JOB_LEN_MAX, JOB_USER_LEN_MAX, PULL_INTERVAL, RUNNING_MAX, SCHEDULES_MAX, ceil_ms,
+};
 use crate::options::{OPTIONS, QueueOption};
 use crate::origin::TRACE_LEN_MAX;
 use crate::record::{ErasedEntities, JobClaim, QueueOptions};
@@ -40,7 +42,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum Request {
     /// Adds jobs. The reply is an [`EnqueueReply`].
     Enqueue(Vec<NewJob>),
-    /// The reply is the time until the next tick of these schedules, in milliseconds.
+    /// The reply is a [`DeclareReply`].
     Declare(QueueDeclaration),
     /// The reply is a [`PullReply`].
     Pull(JobPull),
@@ -175,7 +177,7 @@ pub(crate) struct EndedJobsReply {
     pub(crate) jobs: Vec<EndedJob>,
     /// True if further jobs have ended, for which the reply has no space.
     pub(crate) has_more: bool,
-    /// Those of the jobs that run; `None` from an owner that [does not tell](crate::compat::running_jobs).
+    /// Jobs of the request that run; `None` from an owner that [does not tell](crate::compat::running_jobs).
     #[serde(default)]
     pub(crate) running: Option<Vec<ClaimedJob>>,
 }
@@ -213,6 +215,26 @@ pub(crate) struct IdleReply {
     pub(crate) version: u64,
     /// True if a repetition of the declaration has no effect before its next tick.
     pub(crate) is_settled: bool,
+}
+
+/// Reply to a declaration. Its encoding is a number of milliseconds, of which the greatest one stands for `None`.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(from = "u64", into = "u64")]
+pub(crate) struct DeclareReply {
+    /// Time until the next tick of the declared schedules; `None` without a schedule.
+    pub(crate) tick_delay: Option<Duration>,
+}
+
+impl From<u64> for DeclareReply {
+    fn from(delay_ms: u64) -> Self {
+        Self { tick_delay: (delay_ms < u64::MAX).then(|| Duration::from_millis(delay_ms)) }
+    }
+}
+
+impl From<DeclareReply> for u64 {
+    fn from(reply: DeclareReply) -> Self {
+        reply.tick_delay.map_or(Self::MAX, ceil_ms)
+    }
 }
 
 /// Options and schedules of one node, which it repeats while it runs.

@@ -21,7 +21,7 @@ use crate::options::QueueOption;
 use crate::proto::DECLARE_INTERVAL;
 use crate::record::{QueueOptionSource, QueueRecord, UnconfirmedTime};
 use crate::status::ScheduleStatus;
-use crate::wire::{DeclaredSchedule, QueueDeclaration};
+use crate::wire::{DeclareReply, DeclaredSchedule, QueueDeclaration};
 
 /// Time in which a running node repeats its declaration, with a margin.
 const REPEAT_TIME: Duration = DECLARE_INTERVAL.saturating_mul(2);
@@ -56,7 +56,7 @@ pub(super) struct DeclarationTimes {
     contested_at: Option<Instant>,
 }
 
-/// Declaration of one node. The reply is the time until the next tick of its schedules, in milliseconds.
+/// Declaration of one node.
 pub(super) struct DeclareStep<'a> {
     pub(super) times: &'a mut DeclarationTimes,
     pub(super) declared: &'a mut QueueDeclaration,
@@ -72,13 +72,17 @@ enum StoredValueFate {
 
 impl OwnerStep for DeclareStep<'_> {
     type Read = TickKeys;
-    type Reply = u64;
+    type Reply = DeclareReply;
 
     fn read(&self, txn: &TxnReader<'_>) -> Result<TickKeys, StepStop> {
         ticks::read_keys(txn, self.declared)
     }
 
-    fn change(&mut self, txn: &mut QueueTxn, keys: TickKeys) -> Result<StepProgress<u64>, Error> {
+    fn change(
+        &mut self,
+        txn: &mut QueueTxn,
+        keys: TickKeys,
+    ) -> Result<StepProgress<DeclareReply>, Error> {
         self.times.declare(txn, mem::take(self.declared), &keys, self.now).map(StepProgress::Done)
     }
 }
@@ -90,7 +94,7 @@ impl DeclarationTimes {
         declared: QueueDeclaration,
         tick_keys: &TickKeys,
         now: Instant,
-    ) -> Result<u64, Error> {
+    ) -> Result<DeclareReply, Error> {
         declared.check(txn.name())?;
         if txn.is_stored() && !declared.is_start && !matches_record(&txn.record, &declared) {
             self.contested_at = Some(now);
@@ -109,7 +113,7 @@ impl DeclarationTimes {
         let since_ms = if is_start { now_ms } else { now_ms.saturating_sub(GIVE_WAY_MS) };
         let mut all: BTreeMap<_, _> =
             txn.record.schedules.drain(..).map(|stored| (stored.name.clone(), stored)).collect();
-        let mut wait_ms = u64::MAX;
+        let mut tick_delays = Vec::new();
         for declared in schedules {
             // A tick that was computed by a clock far ahead of this one would come much too late, so it counts as absent.
             let stored =
@@ -133,12 +137,12 @@ impl DeclarationTimes {
             let schedule = advance_schedule(txn, declared, stored, rules)?;
             let waits_for_space = schedule.next_ms <= now_ms;
             let delay_ms = if waits_for_space { FULL_DELAY_MS } else { schedule.next_ms - now_ms };
-            wait_ms = wait_ms.min(delay_ms);
+            tick_delays.push(Duration::from_millis(delay_ms));
             all.insert(schedule.name.clone(), schedule);
         }
 
         self.store_schedules(txn, all, now)?;
-        Ok(wait_ms)
+        Ok(DeclareReply { tick_delay: tick_delays.into_iter().min() })
     }
 
     /// Returns true if a node need not repeat its declaration before the next tick.

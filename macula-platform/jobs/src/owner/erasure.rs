@@ -55,6 +55,14 @@ pub(super) struct ErasureOperation {
     pages: usize,
 }
 
+/// Result of the request to erase the jobs of a prefix.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum PrefixAdmission {
+    Accepted,
+    /// The record has too many such deletions now.
+    RecordFull,
+}
+
 /// Next step of a pass.
 pub(super) enum ErasureStep {
     /// Removes the first job that a page has shown; `None` if that job has moved since.
@@ -233,8 +241,11 @@ fn conclude(txn: &mut QueueTxn) -> Result<(), Error> {
     Ok(())
 }
 
-/// Erases all jobs that some entities have sent so far. The timer runs the pass. The reply is false if the record has no space.
-pub(super) fn erase_prefix(txn: &mut QueueTxn, entities: ErasedEntities) -> Result<bool, Error> {
+/// Erases all jobs that some entities have sent so far. The timer runs the pass.
+pub(super) fn erase_prefix(
+    txn: &mut QueueTxn,
+    entities: ErasedEntities,
+) -> Result<PrefixAdmission, Error> {
     check_name("the prefix", &entities.prefix)?;
     if encode(&entities).len() > SELECTION_LEN_MAX {
         return Err(Error::Invalid("the deletion names too many kinds".to_owned()));
@@ -243,17 +254,17 @@ pub(super) fn erase_prefix(txn: &mut QueueTxn, entities: ErasedEntities) -> Resu
     let prefixes = &mut txn.record.erasures.prefixes;
     // A repeated deletion joins the first one, or a pass that outlasts its time limit would never end.
     if prefixes.iter().any(|it| it.entities == entities) {
-        return Ok(true);
+        return Ok(PrefixAdmission::Accepted);
     }
     if prefixes.len() >= PREFIXES_MAX {
-        return Ok(false);
+        return Ok(PrefixAdmission::RecordFull);
     }
 
     let erasure =
         SenderErasure { last_id: txn.record.last_id, stamp: 0, phase: ErasurePhase::Queued };
     prefixes.push(PrefixErasure { entities, erasure });
     notify_workers(txn);
-    Ok(true)
+    Ok(PrefixAdmission::Accepted)
 }
 
 fn send_receipt(

@@ -11,7 +11,7 @@ use super::cancellation::{CancelOperation, is_revoked};
 use super::claims::PullOperation;
 use super::clearing::ClearOperation;
 use super::declaration::{DeclarationTimes, DeclareStep, unset_option};
-use super::erasure::{ErasureOperation, erase_prefix};
+use super::erasure::{ErasureOperation, PrefixAdmission, erase_prefix};
 use super::follow_up::{FollowUp, PagePass};
 use super::indexing::{self, WriteIndex};
 use super::lookup::{self, ChangeOneOperation};
@@ -87,7 +87,10 @@ impl QueueOperation {
             }
             Request::Rebuild => Self::Rebuild(RebuildOperation::begin(&mut txn.record)),
             Request::Erase(origin) => Self::Erase(ErasureOperation::begin(txn, origin)?),
-            Request::ErasePrefix(entities) => Self::Done(encode(&erase_prefix(txn, entities)?)),
+            Request::ErasePrefix(entities) => {
+                let is_accepted = erase_prefix(txn, entities)? == PrefixAdmission::Accepted;
+                Self::Done(encode(&is_accepted))
+            }
             Request::IsErased(entities) => {
                 let is_erased =
                     txn.record.erasures.prefixes.iter().all(|it| it.entities != entities);

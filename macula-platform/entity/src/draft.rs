@@ -5,6 +5,10 @@
 //!
 //! The record is private to this file. [`EntityDraft::record_mut`] and [`EntityDraft::change_record`] mark it for the next
 //! commit. The few changes that need no commit of their own have a method each, which gives the reason.
+//!
+//! *Pending* changes still grow, and the *seal* fixes them as the rows of one commit. The *index of due times* has the rows by
+//! which a host finds entities whose time has come. A *keeper* is an entity of the system kind that keeps items for other entities.
+//! A *volatile* entity has its state only in memory.
 
 pub(crate) mod changes;
 mod marks;
@@ -292,6 +296,7 @@ impl EntityDraft {
         }
     }
 
+    /// Takes the pending changes. If they mark the record, adds its row and its rows in the index of due times.
     fn seal_record(&mut self, address: &EntityAddress) -> SealedChanges {
         let mut changes = self.pending.take();
         let space = changes.needed_space(address.class(), &self.record);
@@ -308,6 +313,7 @@ impl EntityDraft {
 
         // The value of a row in the index depends on the reminders, so it can change while the time stays.
         if stored.indexed_ms != self.stored.indexed_ms || changes.has_index() {
+            // For a time that stays, the write below replaces this deletion.
             for old_ms in self.stored.indexed_ms.into_iter().flatten() {
                 changes.set_row(rows::due(address, old_ms), None);
             }

@@ -1,4 +1,9 @@
 //! Changes of one turn: checked against the limits of an entity, and then applied to its draft as a whole.
+//!
+//! The *outcome* is what a handler returns: a state, a reply and *actions*. *Own rows* are those of an entity beside its record. A
+//! *journal* packs the writes to them that exceed one commit. A *keeper* is an entity of the system kind that keeps items for other
+//! entities, and the record names it so that a deletion can ask it. A *final deletion* also removes replies, messages and those
+//! items. A *wide* commit has more rows than usual. A *followed* request is repeated after each change of its entity.
 
 use std::collections::BTreeMap;
 
@@ -110,6 +115,7 @@ impl TurnChanges {
         facts: TurnFacts<'_>,
         mut outcome: Box<TurnOutcome>,
     ) -> Result<Self, Error> {
+        // An action that could not return its error has left it here. That error fails the whole turn.
         if let Some(error) = outcome.actions.error.take() {
             return Err(error);
         }
@@ -122,6 +128,7 @@ impl TurnChanges {
             TurnCause::Repair => StateTarget::RepairedRecord,
             _ => StateTarget::Record,
         };
+        // The journal is written before the turn, so its writes must be gone when the cost of the turn's own commit is measured.
         let journal = take_journal(facts.address, &mut outcome.actions);
         let reminders = changed_reminders(record, facts, &outcome.actions);
         let cost = TurnCost::new(record, facts, &outcome, reminders.as_ref());
@@ -160,6 +167,7 @@ impl TurnChanges {
         own.map(|own| std::mem::take(&mut own.wakes)).unwrap_or_default()
     }
 
+    /// Refuses a turn that leaves too many reminders, or a record that is too long.
     fn check_record(&self, address: &EntityAddress) -> Result<(), Error> {
         if self.reminders.as_ref().is_some_and(|all| all.len() > REMINDERS_MAX) {
             return Err(Error::Full(format!(
@@ -180,6 +188,7 @@ impl TurnChanges {
         }
 
         let len = len + self.cost.keepers_len;
+        // A final deletion removes the data and ends the need for these names, so they must not prevent it.
         if len > RECORD_LEN_MAX && !self.is_final_deletion() {
             return Err(Error::Full(format!(
                 "{address} would have {len} bytes with the names of its receivers in {SYSTEM_KIND}, and at most {RECORD_LEN_MAX} \
@@ -258,6 +267,7 @@ impl TurnChanges {
         if let Some(own) = actions.rows {
             apply_own_rows(address, draft, *own, self.cost);
         }
+        // This mark is in the commit of the turn, so all writes of the journal take effect with it.
         if self.journal.is_some() {
             draft.record_mut().rows.journal = Some(JournalPhase::Valid);
         }

@@ -7,6 +7,10 @@
 //! After each event that concerns an entity, the entity takes a *step*: it does all that it can, and names the event for which
 //! it then waits.
 //!
+//! The *record* is the main row of an entity. The *upkeep* is the work on its other rows that needs several commits, for example on
+//! a *journal*: the packed writes of a turn that exceed one commit. A *keeper* is an entity of the system kind that keeps items for
+//! other entities. A *wide* commit has more rows than usual. A *problem* is the failure with which reports name an entity.
+//!
 //! # Invariants
 //!
 //! 1. **Ownership.** An entity is in memory only while the host has its shard.
@@ -200,6 +204,7 @@ pub(crate) struct ShardHost {
 }
 
 impl ShardHost {
+    /// Returns a host without kinds and shards. `clock` is a monotonic time, and the wall clock just before it.
     pub(crate) fn new(config: Config, clock: (Instant, Duration), process: u64) -> Self {
         Self {
             config,
@@ -389,6 +394,7 @@ impl Machine for ShardHost {
     type Input = Input;
     type Output = Output;
 
+    /// Applies an input, and then wakes the entities for which that has freed capacity.
     fn handle(&mut self, now: Instant, input: Input) {
         #[cfg(any(test, feature = "harness"))]
         self.open_reads.note_input(&input);

@@ -1,4 +1,8 @@
 //! Admission of calls: the limits that all callers of a host share.
+//!
+//! A limit is divided into *shares*, so that no tenant takes all of it. A *follower* is a node that gets a notice when the entity
+//! changes. A *repair* is the call of an operator. `self.calls` only counts the open calls of the host, and `activation.calls` has
+//! the waiting calls of one entity.
 
 use std::time::{Duration, Instant};
 
@@ -31,6 +35,9 @@ impl ShardHost {
         }
 
         // From here on, the call has a unit of `calls`, which only `respond` releases.
+
+        // A busy entity needs no further share. An idle or absent one does, and an absent one also needs free memory, or an idle
+        // entity to evict.
         let found = self.activations.get(&address).map(|found| &found.residence);
         let is_busy = found.is_some_and(|found| !found.is_idle());
         let has_share = is_busy || self.occupancy.has_share(address.tenant_key());
@@ -40,7 +47,8 @@ impl ShardHost {
             return self.respond(&address, responder, refusal);
         }
 
-        // A check of labels calls each entity once. An entity that other callers have used keeps its usual time.
+        // A check of labels derives the labels of a whole kind again, and calls each entity once. So the entity leaves memory as
+        // soon as it is idle, unless other callers have used it.
         let is_only_checked = attempt.message.name == RELABEL_REQUEST
             && found.is_none_or(|found| found.stay() == IdleStay::Brief);
         let stay = if is_only_checked { IdleStay::Brief } else { IdleStay::Usual };

@@ -1,6 +1,13 @@
 //! Failed attempts: work that fails backs off, and is named in reports.
 //!
 //! The recorded attempts also reveal a handler that ends or blocks its process.
+//!
+//! *Work* is a message, a reminder, or all calls with one request name. Each start of its handler is a *run*. A run uses an
+//! *attempt*, the number that the handler sees, unless it is *excused* because the cause was outside of the work. A *problem* is
+//! the failure with which reports name an entity. The *upkeep* is the work on an entity's rows that needs several commits.
+//!
+//! A stored *start* names the process that runs the work. If that process is missing from the hosts, the start counts as a *crash*,
+//! until the process returns. Work with crashes is a *suspect*, of which only a few run at a time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -82,15 +89,19 @@ impl ShardHost {
         // Only a full store refuses a commit for its content. All other errors use no attempt.
         let is_full = matches!(error, EntityStoreError::Full(_));
         if !is_full {
+            // These handlers have failed just before the store did, perhaps for the same cause.
             for work in activation.commits.uncommitted_failures() {
                 failures.excuse(work);
             }
         }
 
+        // The next activation then gives the upkeep smaller commits, which may fit.
         if is_full && commit.sealed.changes.upkeep_rows() > 0 {
             self.problems.note_refused_upkeep(now, &id.address);
         }
 
+        // These successes are not known to be stored, so the work may run again. The error names no culprit, so only the first work
+        // backs off. If that is a message, the later messages wait behind it.
         if let Some(HandledWork { work, number }) = commit.handled().first().cloned() {
             let reason = format!("its commit has failed: {error}");
             let failure = self.failure(now, &id.address, number, reason);
@@ -98,6 +109,7 @@ impl ShardHost {
             if number.run > 1 || is_full {
                 self.set_problem(now, &id.address, failure.describe(&work));
             }
+            // The failure gives the work its back-off, also if the run is excused.
             failures.insert(work.clone(), failure);
             if !is_full {
                 failures.excuse(&work);
@@ -173,6 +185,7 @@ impl ShardHost {
                 wall_ms,
             )
         };
+        // A missing process may return, so `set_processes` reviews the entity again.
         if failures.has_missing_hosts() {
             self.awaiting_hosts.insert(address.clone());
         }

@@ -1,4 +1,7 @@
 //! Group commit: the changes of many entities share a write, and each entity has at most one write in flight.
+//!
+//! To *seal* an entity is to fix its pending changes as the rows of a commit. A *fence* makes the store refuse the commit unless
+//! the shard still has the named *epoch*, so that a former owner cannot write.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -102,6 +105,7 @@ impl CommitQueue {
                 take_group(&mut self.ready, COMMIT_ROWS_MAX, activations, shards, numbers)
             };
 
+            // A group is empty if all its entities have left memory.
             if !group.entities.is_empty() {
                 let number = numbers.next();
                 self.sent += group.entities.len() as u64;
@@ -204,6 +208,7 @@ fn take_group(
         len += changes.rows_len();
         let is_over =
             len > COMMIT_LEN_MAX || commit.writes.len() + changes.rows().len() > COMMIT_ROWS_MAX;
+        // The first entity is always taken, because no later group would have more space for it.
         if is_over && !group.entities.is_empty() {
             queue.push_front(id);
             break;

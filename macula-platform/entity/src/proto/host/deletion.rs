@@ -1,6 +1,10 @@
 //! Final deletion of an entity in memory. [`crate::rows::record::deletion`] has its phases.
 //!
 //! No reply leaves a closed entity. So a message that is sent after the reply to a deletion is never dropped.
+//!
+//! The deleting commit *closes* the entity, which then runs no turn, drops its messages, and opens again as a new one. Meanwhile
+//! the entity asks each *keeper*, an entity of the system kind that keeps items for other entities, to remove its items. The keeper
+//! answers with *receipts*. A report that a keeper has sent before its first receipt is *stale*.
 
 use super::activation::Activation;
 use super::awaited::Awaited;
@@ -105,6 +109,7 @@ pub(super) fn step(
     }
 
     let record = activation.record();
+    // A closed entity opens as soon as it can. An open one waits for receipts until the due time.
     match record.deletion_due_ms() {
         Some(due_ms) if record.is_closed() || due_ms <= wall_ms => {
             end_phase(address, activation, due_ms)

@@ -1,4 +1,7 @@
 //! [Upkeep](crate::rows::upkeep) of an entity in memory: one pass at a time, beside the turns.
+//!
+//! The *upkeep* is the work on an entity's rows that needs several commits. The record names its *tasks*. A *pass* does one task:
+//! it reads rows page by page, and adds writes to the entity's commits. A *wide* commit has more rows than usual.
 
 use std::ops::Range;
 use std::time::Instant;

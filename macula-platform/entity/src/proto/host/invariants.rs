@@ -1,4 +1,7 @@
 //! Check of the [invariants of the host](super), for tests and simulated clusters. `liveness` has the last of them.
+//!
+//! A *journal* has the writes of a turn that are not in their rows yet. *Effects* are the replies, publications and waiting
+//! handlers that a commit releases. An entity is *woken* if it was activated for a message or a due time, and not for a call.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;

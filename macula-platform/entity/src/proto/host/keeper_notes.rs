@@ -1,6 +1,10 @@
 //! Part of a host that keeps [the keepers of its kinds](crate::placement::keeper_notes) known.
 //!
 //! A record forgets a keeper only after the table has shown a note for it.
+//!
+//! A *keeper* is an entity of the system kind that keeps items for other entities. The deletion of an entity has to ask its
+//! keepers, so its record names them. Items can outlast that record. So a *note* in the placement *table* names the keeper for the
+//! whole kind. A record without state and reminders is *obsolete* once its replies and the stamp of its last message have expired.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -48,6 +52,7 @@ impl HostKeeperNotes {
         draft: &mut EntityDraft,
         outputs: &mut VecDeque<Output>,
     ) {
+        // An entity with a state or reminders has no such time, and keeps its record.
         let Some(obsolete_ms) = draft.record().obsolete_ms() else { return };
 
         let mut awaits_note = false;
@@ -62,6 +67,7 @@ impl HostKeeperNotes {
             return;
         }
 
+        // A newer stamp postpones the end of the record, so that the table has time to show the note.
         if awaits_note {
             draft.record_mut().renew_stamp(wall_ms);
             return;

@@ -1,4 +1,8 @@
 //! Beginning and end of an activation. An entity that leaves memory answers all its calls, and leaves its work to a scan.
+//!
+//! An *activation* is an entity in memory. A *scan* wakes the entities of a shard whose due times have come. *Sealed* changes
+//! belong to a commit, and *pending* ones to none yet. A *measurement* adds up the rows of a tenant for its quota. A *parked* call
+//! has a reply, and waits for a better one. A *journal* has the writes of a turn that exceed one commit, and blocks further turns.
 
 use std::time::{Duration, Instant};
 
@@ -113,6 +117,7 @@ impl ShardHost {
         activation: &Activation,
         reason: &str,
     ) {
+        // Only a handler that acts outside of its commit can leave a trace when it is cancelled or repeated.
         if !address.class().has_side_effects() {
             return;
         }
@@ -181,6 +186,7 @@ impl ShardHost {
         while let Some(parked) = activation.calls.pop_parked() {
             self.reply_to_parked(address, activation, parked);
         }
+        // These replies are committed, but must not leave before the deletion has emptied the inbox.
         for reply in activation.commits.take_closed_replies() {
             self.respond(address, reply.responder, retry(reply.has_written));
         }

@@ -1,6 +1,10 @@
 //! Check that all which waits at a host has the read, the commit or the timer that will wake it.
 //!
 //! Time limits and retries of callers hide a lost wake-up as a slow call. This check names it in the step that loses it.
+//!
+//! A *step* is all that an entity does after an event. The *upkeep* is the work on its rows that needs several commits. A
+//! *measurement* adds up the rows of a tenant for its quota. A *suspect* is a turn that may have ended an earlier host, and waits
+//! for others of its sort.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -177,6 +181,7 @@ impl ShardHost {
             Awaited::Inbox => {
                 has_read()
                     || has_timer_for(activation.inbox.retry_at())
+                    // The inbox is not read before the removal of a handled message is committed.
                     || (activation.commits.has_uncommitted_removal() && has_commit())
             }
             Awaited::ReplyRow => has_read(),

@@ -1,4 +1,12 @@
 //! End of a turn: its changes go into the entity's next commit, and its reply waits for that commit.
+//!
+//! A result passes three stages. `on_result` checks it against the limits of an entity. `finish_turn` waits until the quota and the
+//! next commit can take it, and may run several times. `end_turn` applies it, and cannot fail.
+//!
+//! A *background* turn handles a message or a reminder. The *outcome* of a call is stored in the *session* of its client, so that a
+//! retry gets the same one. A *measurement* adds up the rows of a tenant for its quota. A *problem* is the failure with which
+//! reports name an entity. A *parked* call keeps its reply back until a later turn wakes it or its wait ends. A *journal* has the
+//! writes of a turn that exceed one commit. A *volatile* entity has its state only in memory.
 
 use std::task::{Poll, ready};
 use std::time::Instant;
@@ -30,6 +38,7 @@ use crate::wire::{CallAttempt, Response};
 pub(super) type HandlerResult = Result<Box<TurnOutcome>, Error>;
 
 impl ShardHost {
+    /// Applies an event of the actor that runs an entity's handlers.
     pub(super) fn on_actor_event(&mut self, now: Instant, id: &ActivationId, event: ActorEvent) {
         let address = &id.address;
         self.change_current(now, id, |host, activation| match event {
@@ -37,6 +46,7 @@ impl ShardHost {
             ActorEvent::StartFailed(reason) => {
                 host.set_problem(now, address, format!("its actor does not start: {reason}"));
             }
+            // The barrier is the responder of a handler that waits until the changes of all earlier turns are committed.
             ActorEvent::AwaitsCommit(barrier) => match activation.newest_effects() {
                 Some(effects) => effects.barriers.push(barrier),
                 None => host.outputs.push_back(Output::Respond(barrier, Response::Accepted)),
@@ -49,9 +59,11 @@ impl ShardHost {
                     host.on_result(now, address, activation, source, result);
                 }
             }
+            // A supervisor or an operator has asked for this end of the actor.
             ActorEvent::Stopped(reason) if activation.runner.runs_background() => {
                 host.cancel_background(now, address, activation, &reason);
             }
+            // The running turn fails, and the supervisor may restart the actor.
             ActorEvent::Exited(reason) | ActorEvent::Stopped(reason) => {
                 activation.runner.set_actor(ActorPhase::Starting);
                 if let Some(source) = activation.runner.take_running() {
@@ -60,7 +72,7 @@ impl ShardHost {
                     host.on_result(now, address, activation, source, Err(Error::Failed(reason)));
                 }
             }
-            // The next turn asks for a new actor.
+            // The supervisor will not restart the actor, so the next turn asks for a new one.
             ActorEvent::Gone => {
                 activation.runner.set_actor(ActorPhase::NotRequested);
                 host.outputs.push_back(Output::StopActor(activation.number()));
@@ -118,6 +130,7 @@ impl ShardHost {
             wall_ms: self.wall_ms(now),
         };
         let checked = result.and_then(|outcome| match &self.outdated_host {
+            // No final deletion begins while the cluster has a host of a release that is too old.
             Some(host) if outcome.actions.deletes => Err(host.refusal("a final deletion")),
             _ => TurnChanges::new(activation.record(), facts, outcome),
         });
@@ -186,7 +199,8 @@ impl ShardHost {
 
     /// Checks a result against the quota of its tenant. Changes that do not fit are replaced by their error.
     ///
-    /// Fails if the outcome of the turn has to be stored, and does not fit.
+    /// The turn then ends like one whose handler has failed. This function itself fails only if the outcome of a call has to be
+    /// stored, and does not fit. Then nothing of the turn is stored.
     fn check_quota(
         &mut self,
         now: Instant,
@@ -336,6 +350,7 @@ impl ShardHost {
                 }
                 has_written
             });
+            // The new outcome alone may be too long for the record.
             activation.reply_mover(address).move_excess();
         }
 
@@ -487,6 +502,7 @@ fn make_space(
         TurnSource::Call(WaitingCall { attempt, stored, .. })
             if is_stored(attempt, &turn.result) =>
         {
+            // The call tells which replies its client no longer needs, and those need no space.
             activation.draft.acknowledge(attempt);
             // The caller's replies that were read from their rows return to the record with the new outcome.
             if let Some(rows) = stored {

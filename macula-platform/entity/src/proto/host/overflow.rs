@@ -1,4 +1,7 @@
 //! Move of stored replies from the record to rows of their own, so that the record stays short and has space for the state.
+//!
+//! A reply is stored so that a repeated call gets it again: in the *session* of its client, and also under the *key* of a call that
+//! has one. The *pending* commit is the next one of the entity. A *pass* of the upkeep deletes the expired rows.
 
 use super::awaited::{Awaited, Step};
 use super::entity_upkeep::EntityUpkeep;

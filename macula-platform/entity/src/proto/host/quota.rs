@@ -1,6 +1,9 @@
 //! Quotas of tenants. A host measures a tenant in the store, and adds its own changes until the next measurement.
 //!
 //! No counter is stored, so no commit waits for that of another entity, and no count can drift.
+//!
+//! A *measurement* adds up the rows of a tenant. A measurement is *fresh* for a short time, and while the host has committed no
+//! more than the *slack* since. A change is *reserved* from its turn on, and *settled* when its commit or its activation ends.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::Poll;
@@ -139,6 +142,7 @@ impl TenantQuotas {
             }
         }
 
+        // Only a new measurement can decide. All entities of the tenant share it.
         usage.waiting.insert(address.clone());
         if usage.measuring.is_none() {
             usage.measuring = Some(RunningMeasurement { began: now, included: usage.committed });

@@ -1,4 +1,8 @@
 //! Repairs of operators at an entity in memory. A repair is a call for which no handler runs.
+//!
+//! Work or a state is *set aside*, and not used, after repeated crashes of its host. A *volatile* state is only in memory. A
+//! *problem* is the failure with which reports name an entity. A *keeper* is an entity of the system kind that keeps items for
+//! others.
 
 use std::time::Instant;
 
@@ -24,6 +28,7 @@ enum RepairEffect {
 }
 
 impl ShardHost {
+    /// Does the repair that a call asks for, and replies with the number of things that it has found.
     pub(super) fn repair(
         &mut self,
         now: Instant,
@@ -64,6 +69,7 @@ impl ShardHost {
     }
 }
 
+/// Applies `DropMessages` and `Retry` to the entity at once. For each other repair, only returns the outcome of a turn.
 fn effect_of(
     repair: EntityRepair,
     activation: &mut Activation,
@@ -96,7 +102,9 @@ fn effect_of(
             let labels = call.attempt.labels.clone();
             turn(true, repair::replace_state(record, state, labels, wall_ms))
         }
+        // A reset removes only the data: state, reminders and labels, with the expiry. Messages and stored replies stay.
         EntityRepair::Delete => turn(record.has_data() || has_volatile_state, repair::reset()),
+        // A final deletion also removes messages, stored replies and the items at keepers. `has_content` covers the last two.
         EntityRepair::Erase => {
             let has_messages = activation.inbox.first().is_some();
             let mut outcome = TurnOutcome::default();

@@ -6,6 +6,10 @@
 //! 1. The host stores the whole reply, within the quota.
 //! 2. The host sends the reply, and stores a short error for the retries. A call that adds no data may use the reserve.
 //! 3. The host refuses the attempt, and stores nothing.
+//!
+//! The outcome is stored in the *session*, the entry that an entity has for each client. If the call has a key in `once`, a
+//! successful reply is stored a second time under that key, and is never shortened there. The *reserve* is a margin beyond the
+//! quota. A *measurement* adds up the rows of a tenant in the store.
 
 use std::task::{Poll, ready};
 use std::time::Instant;
@@ -32,6 +36,8 @@ pub(super) struct ReplyCharge {
 }
 
 /// Checks the changes of a call together with its stored outcome. If that is pending, a measurement has been requested.
+///
+/// This function only checks. The caller stores the outcome, and counts the returned growth.
 pub(super) fn charge(
     quotas: &mut TenantQuotas,
     now: Instant,
@@ -62,6 +68,7 @@ pub(super) fn charge(
         return Poll::Ready(Ok(whole));
     }
 
+    // Step 2. A reply that is no longer than the error stays whole.
     let discarded = ReplyCharge {
         growth: entries_growth + signed(outcome_len(&discarded_outcome())),
         is_discarded: true,

@@ -1,4 +1,7 @@
 //! Lookup of stored replies that have moved from the record to rows. `overflow` moves them, and the upkeep deletes them.
+//!
+//! A reply is stored so that a repeated call gets it again. A call can have two such rows: that of its client, and that of its key.
+//! The *upkeep* is the work on an entity's rows that needs several commits.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +46,7 @@ impl ReplyRows {
         call: &CallAttempt,
         uncommitted: &(impl Iterator<Item = &'a RowWrite> + Clone),
     ) -> ReplyLookup {
+        // The record has an `overflow` while rows may have replies.
         if record.overflow.is_none() {
             return ReplyLookup::Known(None);
         }
@@ -52,6 +56,7 @@ impl ReplyRows {
 
         let missing = record.missing_replies(call);
         let keys: Vec<_> = missing.iter().map(|key| row_key(&call.to, key)).collect();
+        // Rows that were read for an earlier call would only take memory.
         self.known.retain(|key, _| keys.contains(key));
 
         let mut found = EntityRecord::default();

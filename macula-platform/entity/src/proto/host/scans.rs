@@ -2,6 +2,10 @@
 //!
 //! A *scan* reads the index of due times of one shard, when the earliest of them has come. A *sweep* looks for messages whose
 //! notification was lost. Neither reads an entity without work.
+//!
+//! To *wake* an entity is to activate it without a call. The *backlog* is the due entities that the wake queue could not take. A
+//! *suspect* is an entity whose turn may have ended an earlier host, and waits for others of its sort. A shard gets a new *epoch*
+//! at its takeover, and after a commit with an unknown outcome.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -134,6 +138,8 @@ impl ShardHost {
             let purpose = RangePurpose::Dues { shard: shard.clone(), epoch };
             self.outputs.push_back(Output::range(purpose, next));
         } else if page.is_none() || scan.has_skipped {
+            // The scan has failed or left entities out, so it is repeated. Only one that has not failed has offered the whole
+            // backlog.
             if page.is_some() {
                 scan.backlog_ms = Some(self.wall_ms(now));
             }
@@ -193,6 +199,7 @@ impl ShardHost {
             self.set_timer_by(Timer::Scan(shard.clone()), self.instant_of(now, at_ms));
         }
 
+        // A row with a wrong time can be anywhere in the future, so the search for those reads on.
         let seeks_wrong_times = !scan.has_skipped && (has_wrong_time || scan.full_scans > 0);
         if is_past_now && !seeks_wrong_times {
             return None;

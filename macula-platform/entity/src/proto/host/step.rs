@@ -1,4 +1,9 @@
 //! Step of an entity: after each event, the entity does all that it can, and then waits for a named event or leaves memory.
+//!
+//! The *upkeep* is the work on an entity's rows that needs several commits, for example on a *journal*: the writes of a turn that
+//! exceed one commit. A *wide* commit has more rows than usual. A *parked* call keeps its reply back until a later turn wakes it or
+//! its wait ends. A *scan* wakes the entities whose due times have come. A *problem* is the failure with which reports name an
+//! entity.
 
 use std::time::Instant;
 
@@ -59,6 +64,7 @@ impl ShardHost {
         change(self, &mut activation);
         let end = self.step(now, id, &mut activation);
 
+        // A record that is written needs a time at which its expired replies are removed.
         activation.draft.plan_cleanup(self.wall_ms(now));
         if activation.commits.needs_queue(activation.draft.pending()) {
             activation.commits.note_queued();
@@ -151,6 +157,7 @@ impl ShardHost {
             // Another call may be the first one now, and only the time limit of the first one is checked.
             self.expire_calls(now, &id.address, activation);
         };
+        // A stored start of a call that has ended would count as a crash at the next owner.
         self.cancel_call_starts(&id.address, activation);
 
         // A kind with own rows bounds its record itself, and no program could make that record smaller.

@@ -1,6 +1,10 @@
 //! Results of the reads and commits of entities.
 //!
 //! The success of a commit releases what has waited for it, and its failure removes its entities from memory.
+//!
+//! A commit names the *epoch* of each shard, and is *fenced* if another owner has taken a newer one. *Sealed* changes are those in
+//! a commit. A *barrier* is the responder of a handler that waits for that commit. The *upkeep* is the work on an entity's rows
+//! that needs several commits. A *problem* is the failure with which reports name an entity.
 
 use std::time::Instant;
 
@@ -230,6 +234,7 @@ impl ShardHost {
         for barrier in commit.effects.barriers {
             self.outputs.push_back(Output::Respond(barrier, Response::Accepted));
         }
+        // During a deletion, replies wait until the entity has dropped its old messages.
         for reply in deletion::releasable(activation, commit.effects.replies) {
             self.respond(address, reply.responder, Response::Done(reply.outcome));
         }

@@ -7,6 +7,11 @@
 //! 3. Messages and reminders in the order of their times, alternating with calls.
 //!
 //! A message or a reminder starts only on a committed record, because no caller holds back its effects.
+//!
+//! Messages and reminders are *background* work. A *suspect* is a turn that may have ended an earlier host. Its *start* is
+//! committed first, so that a further crash counts. The *upkeep* is the work on an entity's rows that needs several commits. A
+//! *keeper* is an entity of the system kind that keeps items for other entities. A *measurement* adds up the rows of a tenant for
+//! its quota. A *volatile* entity has its state only in memory. A *problem* is the failure with which reports name an entity.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -68,6 +73,7 @@ impl ShardHost {
         if activation.calls.first().is_some_and(|call| call.attempt.is_repair()) {
             return self.start_call(now, id, activation);
         }
+        // A handler could read rows that the upkeep has yet to bring in line with the record.
         if activation.record().rows.blocks_turns() {
             return Step::Wait(Awaited::Upkeep);
         }
@@ -133,6 +139,7 @@ impl ShardHost {
         if self.request_actor(id, activation) != ActorPhase::Running {
             return Step::Wait(Awaited::Actor);
         }
+        // Work runs in the order of its times, and an unread message may be earlier.
         if activation.inbox.may_have_message_before(due.due_ms) {
             return Step::Wait(Awaited::Inbox);
         }
@@ -191,6 +198,7 @@ impl ShardHost {
             return Step::Wait(Awaited::Work);
         };
 
+        // The outcome of an earlier attempt may have moved from the record to a row of its own.
         match activation.look_up_replies(&call.attempt) {
             ReplyLookup::Known(replies) => call.stored = replies,
             ReplyLookup::Read(key) => {
@@ -265,6 +273,7 @@ impl ShardHost {
             return CrashCheck::Passed;
         }
 
+        // Crashes count for all calls with the same request name.
         let work = EntityWork::Call(call.attempt.message.name.clone());
         if let Some(failure) = failures.delaying(&work, self.wall_ms(now)) {
             let reason = format!("{address}: {}", failure.describe(&work));
@@ -322,6 +331,7 @@ impl ShardHost {
 
         if let TurnSource::Background { work, .. } = &source {
             turn.attempt = record.failures.next_attempt(work);
+            // Such a handler sees the sender, and may handle the following messages with the same name in this turn.
             if let EntityWork::Message(key) = work
                 && address.class().batches_messages()
             {
@@ -367,6 +377,7 @@ impl ShardHost {
         let wall_ms = self.wall_ms(now);
         activation.draft.change_record(|record| record.failures.expire_calls(wall_ms));
 
+        // Earlier messages and reminders run first, because they may move the expiry.
         let is_over = |at_ms| at_ms <= wall_ms && !activation.has_work_before(at_ms);
         if activation.record().expires_ms.is_some_and(is_over) {
             activation.draft.delete(address);
@@ -375,15 +386,19 @@ impl ShardHost {
         }
 
         let draft = &mut activation.draft;
+        // A record without data ends too. Its keepers are first noted for the whole kind, so that a later deletion still asks them.
         self.keeper_notes.retire(now, wall_ms, address, draft, &mut self.outputs);
+        // The record has a planned time at which its expired replies are removed.
         draft.clean_up(wall_ms);
 
-        // A measurement of the tenant does not count expired replies, and notifies their entity instead.
+        // A measurement does not count expired replies, and wakes their entity instead. So a large amount is removed at once.
         if self.quotas.applies_to(address)
             && draft.record().expired_replies_len(wall_ms) > EXPIRED_LEN_MAX
         {
             draft.shrink_record(|record| record.prune(wall_ms));
         }
+        // A volatile entity reserves quota for replies that are only in memory. The negative reservation returns that of expired
+        // ones.
         let freed = draft.expire_unwritten_replies(address, wall_ms);
         self.quotas.reserve(address, -freed);
     }

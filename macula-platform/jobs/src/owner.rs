@@ -3,6 +3,12 @@
 //! Each request is one [transaction](txn) over the record and the rows. The transaction loads the first ready rows, runs the
 //! [operation] of the request in steps, and ends with one commit or one error.
 //!
+//! The *record* is the state of the queue's entity, and the jobs are in rows beside it. The *window* is the first ready rows, in
+//! memory. A *flush* adds the changed ready rows to the writes, and refills the window. A *pull* is the request of a worker, and a
+//! *claim* its right to a job. Workers with free slots are on *standby*, and a *reservation* is a claim that the owner makes for
+//! one of them unasked. A *wide* commit has more rows than usual. The *senders* are the kinds of the entities whose jobs the queue
+//! has.
+//!
 //! # Invariants of a request
 //!
 //! 1. At most one request is open. That request waits for one read, or for one timeout.
@@ -198,10 +204,15 @@ struct OpenQueueRequest {
 
 /// Stages of a transaction, in their order.
 enum QueueStage {
+    /// Counts the silence of workers, ends old reservations, and makes an operation of the request.
     Begin(Request),
+    /// Runs the steps of the operation, until it has a reply.
     Run(QueueOperation),
+    /// Reserves ready jobs for the workers on standby.
     Reserve { reply: Bytes },
+    /// Writes the kept results, and then the index, which has to name their rows.
     Write { reply: Bytes },
+    /// Ends the request, now that the last follow-up is done.
     Commit { reply: Bytes },
 }
 
@@ -209,6 +220,7 @@ impl Machine for QueueOwner {
     type Input = Input;
     type Output = Output;
 
+    /// Opens a request, or continues the open one with the result of its read. An error ends the request and drops the cached record.
     fn handle(&mut self, now: Instant, Input { now_ms, event }: Input) {
         let handled = match (event, mem::take(&mut self.phase)) {
             (Event::Request(request), last) => self.accept(request, last, now, now_ms),
@@ -433,6 +445,7 @@ impl QueueOwner {
             is_store_full,
             waiting_since_ms,
         } = request;
+        // A worker sets this flag when it repeats a request that the quota has refused.
         let is_over_quota = request.saves_space().is_some_and(|saves| *saves);
         let is_wide = may_be_wide && suits_wide_commit(&request, &record);
 
@@ -454,6 +467,8 @@ impl QueueOwner {
             further_messages,
         };
         let mut txn = QueueTxn::new(facts, record, window);
+        // `commit` keeps the versions of the index and of the senders in line with that of the rows. If one differs, an owner has
+        // written rows without keeping that part, which is then derived again.
         if txn.record.index.version != txn.record.version {
             indexing::reset(&mut txn.record);
         }
@@ -516,6 +531,7 @@ impl QueueOwner {
                 if let StepProgress::Done(reply) =
                     operation.step(runner, &mut self.declared, now)?
                 {
+                    // Reservations see only the jobs that have a row in the window.
                     runner.change().flush();
                     open.stage = QueueStage::Reserve { reply };
                 }
@@ -564,6 +580,7 @@ impl QueueOwner {
         Ok(operation)
     }
 
+    /// Ends a request: plans its wakes and the reminder, emits its commit, and caches the record for the next request.
     fn commit(&mut self, open: OpenQueueRequest, reply: Bytes) -> Result<(), Error> {
         let (mut txn, cache) = open.runner.finish();
         standby::offer_startable(&mut txn);
@@ -582,6 +599,7 @@ impl QueueOwner {
         let FinishedTxn { mut record, window, writes, actions, wakes, tally } = txn.finish();
         let mut added_len = tally.added_len;
         if !writes.is_empty() {
+            // Invariant 5 of a request: changed rows need a changed state.
             record.version += 1;
             record.index.version = record.version;
         }

@@ -5,6 +5,10 @@
 //! That is the only way in which an owner wakes a worker. If the worker has news first, it *replaces* the waiting pull.
 //! While the whole queue is idle, the worker [rests](crate::rest) and sends no pull.
 //!
+//! A *claim* is the worker's right to a job. The owner *closes* a claim that it no longer has, *revokes* one whose job will not run
+//! again, and *defers* a result whose report has no space in the store. A worker is on *standby* while the owner may reserve jobs
+//! for its free slots.
+//!
 //! # Invariants
 //!
 //! 1. A claim is in one of `running`, `results` and `deferred`. Each pull names all of them, and so gives back any other claim.
@@ -399,6 +403,7 @@ impl JobPuller {
         }
     }
 
+    /// Sends the next pull if one is needed, in place of one that waits.
     fn pull(&mut self, now: Instant) {
         if !self.needs_pull(now) {
             return;
@@ -429,6 +434,7 @@ impl JobPuller {
         }
     }
 
+    /// Applies the reply to the latest pull: renews the lease, starts jobs, and plans the next pull. `None` is a failed pull.
     fn finish_pull(&mut self, now: Instant, reply: Option<PullReply>) {
         let PullProgress::InFlight(sent) = self.progress else {
             unreachable!("each pull has one reply");
@@ -449,6 +455,7 @@ impl JobPuller {
         let unknown_claims = self.revoke(&reply.revoked);
 
         // The next pull gives back the jobs that do not start.
+        // After a reply this late, the owner may be about to take the claims back. Free slots may also have gone since the sending.
         let is_safe = now < sent.at + self.safe_time();
         let started = if is_safe { self.free_slots().min(reply.jobs.len()) } else { 0 };
         for (claim, job) in reply.jobs.drain(..started) {
@@ -459,6 +466,8 @@ impl JobPuller {
 
         let gives_back = unknown_claims > 0 || !reply.jobs.is_empty();
         let has_news = has_changed || gives_back || !self.results.is_empty();
+        // News for the owner leave at once, or after a moment in which jobs that have just started may end and share the pull.
+        // Without news, the worker keeps the pause in which the owner leaves the ready jobs to other workers.
         let delay = match reply.pause_ms {
             _ if has_news && started == 0 => Duration::ZERO,
             _ if has_news => LINGER,
@@ -587,6 +596,7 @@ impl JobPuller {
         }
     }
 
+    /// Applies the reply of the voters, and plans the next request. A renewal moves `Timer::Lease`, as the module's proof describes.
     fn finish_voter_lease(&mut self, now: Instant, result: Result<WorkerLease, Error>) {
         let Some(sent_at) = self.voter_lease.sent_at.take() else {
             unreachable!("each request to the voters has one reply");
@@ -629,6 +639,7 @@ impl Machine for JobPuller {
     type Input = Input;
     type Output = Output;
 
+    /// Applies an input. Then plans a pull if the worker has begun or ceased to take jobs, and ends a stop that has no claims left.
     fn handle(&mut self, now: Instant, input: Input) {
         let took_jobs = self.takes_jobs();
         match input {

@@ -1,4 +1,8 @@
 //! Admission of new jobs: their ids, the size of the queue, and the keys against duplicates.
+//!
+//! A key of `once` makes later jobs duplicates until it expires, and one of `unique` does so while its job waits. A batch has a
+//! *caller* if it is a call, and none if it is the message of an entity. A *wide* commit has more rows than usual. A *mark* is the
+//! row of a cancellation that has arrived before its job. A *tick* is a due time of a schedule.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -86,7 +90,7 @@ impl EnqueueOperation {
             key_rows.extend(new.once_keys().map(rows::once));
         }
 
-        // Only the last job may exceed the length.
+        // The last job does not count, so that a job of any valid length fits into a batch.
         let len: usize = jobs.iter().rev().skip(1).map(|new| new.job.encoded_len()).sum();
         let size = jobs.iter().fold(JobBatchSize::default(), JobBatchSize::with_job);
         if !size.rows_fit(txn.name(), txn.is_wide()) || len >= BATCH_LEN {
@@ -100,12 +104,15 @@ impl EnqueueOperation {
         for (new, id) in jobs.iter_mut().zip(first_id..) {
             // The clock is rounded down, and a delay must not end early.
             new.begin_delay(txn.now_ms() + 1);
+            // An entity numbers its jobs itself, in a range of their own, and may already have cancelled one by that id. Such an id
+            // tells no order, so `arrival` gets the number of the queue. Deletions compare that number.
             if !has_caller && ENTITY_NUMBERS.contains(&new.job.id) {
                 new.job.arrival = id;
                 key_rows.extend(early_cancels::row_of(&txn.record, new.job.id));
             } else {
                 new.job.id = id;
             }
+            // A new job has the type of a stored one, so the producer could have set these fields. Only the owner may.
             new.job.is_cancelled = false;
             new.job.at_ms = new.job.due_ms.unwrap_or_else(|| txn.now_ms());
             new.job.failures = JobFailures::default();
@@ -123,6 +130,7 @@ impl EnqueueOperation {
         Ok(Self { key_rows, undecided: jobs.into(), index: 0, spare_len, has_caller, reply })
     }
 
+    /// Carries out the decision about one job, and notes in the reply if the job is skipped.
     fn apply(
         &mut self,
         txn: &mut QueueTxn,

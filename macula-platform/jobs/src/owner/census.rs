@@ -1,4 +1,7 @@
 //! Passes of the reminder that derive the [waits](crate::waits) from the rows. Each request reads one page of each.
+//!
+//! One pass counts the *retries*: delayed jobs that have failed. The other searches for *stalls*: it finds the job that has been
+//! blocked longest behind earlier jobs of its key. A pass keeps its cursor in the record.
 
 use macula_platform_entity::RowPage;
 
@@ -72,11 +75,15 @@ pub(super) fn stalls_range(txn: &QueueTxn) -> Option<TableRange> {
     Some(TableRange::new(BLOCKED, from, PAGE_ROWS))
 }
 
+/// Adds a page to the search for the longest blocked job. The last page moves the result from `found` to `longest`.
+///
+/// The rows are `blocked/KEY<tab>NUMBER`, so the jobs of a key are adjacent and in their order.
 pub(super) fn search_stalls(txn: &mut QueueTxn, page: &RowPage) {
     let now_ms = txn.now_ms();
     let search = txn.record.stalls.get_or_insert_default();
     let begins = search.cursor.is_none();
     if begins {
+        // `next_ms` is the time of the next search. `plan_search` sets it again only if a row changes from now on.
         search.next_ms = None;
         search.pages = 0;
     }

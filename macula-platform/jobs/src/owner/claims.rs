@@ -1,4 +1,12 @@
 //! Claims of workers: their beginning, their results, and their loss.
+//!
+//! A *claim* is a worker's right to a job, and has the *serial* of the pull that gets it. A *pull* names the claims that the worker
+//! holds, brings results, and asks for jobs. A *reserved* job was claimed for a pull before that pull ran. The *rivals* are the
+//! other workers with free slots. A *parked* pull waits at the host until it is woken. The *window* is the first ready rows, in
+//! memory, and a *flush* writes and refills it. A *wide* request may write more rows than usual.
+//!
+//! A *loss* is an attempt whose worker has gone silent, and a *lapse* one that the worker has cancelled at the end of its lease. A
+//! *suspect* is a job whose losses may be crashes. A job is *revoked* if it is cancelled or its entity is deleted.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
@@ -114,6 +122,7 @@ impl PullOperation {
         Self { pull, closed, deferred: Vec::new(), stage, rivals: PullRivals::default() }
     }
 
+    /// Chooses the next ready jobs, up to the free slots of the worker and its share among the rivals. Nothing is claimed yet.
     fn choose(&self, txn: &mut QueueTxn) -> PullStage {
         // Results that wait must not pile up behind new claims. The worker itself limits the deferred ones.
         let open = &worker_of(txn, &self.pull).claims;
@@ -121,6 +130,8 @@ impl PullOperation {
         let unsettled = unstored - self.deferred.len();
         let reserved =
             Vec::from_iter(open.iter().copied().filter(|it| it.serial == self.pull.serial));
+        // Claims with this serial are reserved or taken over from a replaced pull. The reply has their jobs, so they use slots and
+        // bytes.
         let slots = self.pull.slots.saturating_sub(unsettled + reserved.len());
         let claims = open.len();
 
@@ -138,11 +149,13 @@ impl PullOperation {
                 };
                 chosen.truncate(chosen.iter().position(has_losses).unwrap_or(count));
             }
+            // The worker has sent a later pull, and ignores this reply.
             PullArrival::Replaced => chosen.clear(),
         }
         PullStage::Claim { chosen, reply_len }
     }
 
+    /// Returns the jobs that are claimed for this pull, and the news about the claims that the pull has named.
     fn reply(&self, txn: &mut QueueTxn) -> PullReply {
         txn.record.remove_idle_workers();
         let has_jobs = txn.record.bytes > 0;
@@ -248,6 +261,7 @@ impl OwnerStep for PullOperation {
         }
     }
 
+    /// Does one step of the current stage: stores one result, chooses the jobs, claims one of them, or replies.
     fn change(&mut self, txn: &mut QueueTxn, (): ()) -> Result<StepProgress<PullReply>, Error> {
         match &mut self.stage {
             PullStage::Settle { index } => {
@@ -458,6 +472,7 @@ fn hand_out(txn: &mut QueueTxn, pull: &mut JobPull, claim: JobClaim) -> Option<u
         return Some(0);
     }
 
+    // A loss may be voided later, and the number of attempts must not fall then.
     if !job.failures.lost_by.is_empty() {
         job.failures.attempts_min = Some(job.attempts());
     }

@@ -6,6 +6,10 @@
 //!
 //! A node [rests](crate::rest) between ticks while all nodes agree. Before a value gives way, its count changes the record. That
 //! change ends the rest of the nodes that still have the value, so they repeat it in time.
+//!
+//! A *tick* is a due time of a schedule, and *fires* by adding a job. A value is *confirmed* if a node has lately declared it, and
+//! *gives way* when another one replaces it. `is_start` marks the declaration of a node that starts. The *source* of an option is
+//! the node that has set it.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -88,6 +92,7 @@ impl OwnerStep for DeclareStep<'_> {
 }
 
 impl DeclarationTimes {
+    /// Applies the options and schedules of a node, fires the ticks that are due, and returns the time until the next one.
     fn declare(
         &mut self,
         txn: &mut QueueTxn,
@@ -100,6 +105,7 @@ impl DeclarationTimes {
             self.contested_at = Some(now);
         }
 
+        // A removed queue keeps its record for a while, and counts as present again after a declaration.
         if let Some(removal) = &mut txn.record.removal {
             removal.version = None;
         }
@@ -167,6 +173,7 @@ impl DeclarationTimes {
         matches_record(record, declared) && !needs_repetition
     }
 
+    /// Stores the options that a node sets. A repetition replaces another value only once that value gives way.
     fn declare_options(&mut self, txn: &mut QueueTxn, declared: &QueueDeclaration, now: Instant) {
         let Some(values) = &declared.options else { return };
         for option in declared.own_options() {

@@ -6,6 +6,9 @@
 //!
 //! The pass misses no job, because an erased job moves only to a later table of [`PASS_TABLES`]. Results come first: an
 //! erased job leaves none.
+//!
+//! A *receipt* tells the entity that its request has arrived, or that its jobs are gone. A deletion is `Queued` until a pass
+//! begins, and `InPass` from then on. The *window* is the first ready rows, in memory, and knows which jobs workers have claimed.
 
 use std::collections::VecDeque;
 
@@ -113,6 +116,7 @@ impl ErasureOperation {
         for (key, value) in &page.rows {
             for job in txn.decode(key, value, decode_jobs).unwrap_or_default() {
                 let Some(erasure) = txn.record.erasures.of(&job) else { continue };
+                // A running job cannot be removed. The pass waits for it only if this pass is to confirm its deletion.
                 if state == JobState::Ready && txn.window.is_claimed(rows::number_of(key), job.id) {
                     has_running |= erasure.phase == ErasurePhase::InPass;
                 } else {
@@ -120,6 +124,7 @@ impl ErasureOperation {
                 }
             }
         }
+        // The cursor stays, so the page is read again after the next steps have removed these jobs.
         if !self.found.is_empty() {
             return StepProgress::Continue;
         }
@@ -171,6 +176,7 @@ impl OwnerStep for ErasureOperation {
         }
     }
 
+    /// Does one step of the pass, and moves the cursor in the record, at which a later request goes on.
     fn change(&mut self, txn: &mut QueueTxn, step: ErasureStep) -> Result<StepProgress<()>, Error> {
         txn.record.erasures.waits_for_worker = false;
         match step {

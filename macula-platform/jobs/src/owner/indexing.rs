@@ -2,6 +2,10 @@
 //!
 //! The pass first deletes the stale pages. From then on each request notes its own moves, so the pass misses no job that
 //! moves behind its cursor. A job that the index lacks is therefore in a row from the cursor on.
+//!
+//! The *index* maps the number of a job to its row, in *pages*. Its *changes* wait in the record until a commit has space for their
+//! pages. A *wide* request may write more rows than a *narrow* one. The *senders* are the kinds of the entities that have jobs
+//! here.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,7 @@
 //! Beginning and end of a job in its queue, and its report. Nothing here reads: what depends on a row is left as a follow-up.
+//!
+//! A *report* is the message that tells an entity of the end of its job. A *dead letter* is a job that was given up, and is kept
+//! for the operator. A job is *active* for its key unless it is blocked or dead. A *follow-up* is a later step of the same request.
 
 use bytes::Bytes;
 use macula_platform_entity::{EntityMessage, Error};

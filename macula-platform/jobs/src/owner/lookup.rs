@@ -1,4 +1,7 @@
 //! Search for a job by its number.
+//!
+//! The *index* maps the number of a job to its row, and a *pass* builds it if it is incomplete. The *window* is the first ready
+//! rows, in memory. A result is *dropped* if the queue had no space to keep it for its whole time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -116,6 +119,7 @@ pub(super) fn ended(txn: &TxnReader<'_>, numbers: &[u64]) -> Result<EndedJobsRep
                 let claim = txn.record.claim_to(rows::number_of(&row), number);
                 running.extend(claim.map(|(_, worker)| ClaimedJob { number, node: worker.node }));
             }
+            // The job is delayed or blocked.
             Some(_) => {}
             None => {
                 let is_dropped = txn.record.retention.may_have_dropped(number, txn.now_ms());

@@ -2,6 +2,9 @@
 //!
 //! A job with a key is *active* while it is ready, runs or is delayed. Up to `per_key_max` jobs of a key are active, and the
 //! later ones are *blocked*.
+//!
+//! A job is *set aside* when it becomes delayed or a dead letter. The row of a key counts its active jobs, and has the numbers
+//! `first..end` of the blocked ones. An active job *inherits* the priority of a more urgent one that is blocked behind it.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -250,6 +253,7 @@ impl OwnerStep for SetAside {
         }
     }
 
+    /// Stores the job as delayed or as a dead letter, in the row that the read phase has chosen.
     fn change(&mut self, txn: &mut QueueTxn, row: AsideRow) -> Result<StepProgress<()>, Error> {
         let due_ms = self.due_ms(txn);
         let mut job = mem::take(&mut self.job);

@@ -1,4 +1,8 @@
 //! Work of one request, by its kind. An operation keeps its progress, so that it can stop for a read between any two steps.
+//!
+//! A *follow-up* is work that a step has left because it needs further rows. A *flush* adds the changed ready rows to the writes.
+//! `parking` makes the host keep the reply back until the call is woken or its wait ends. A claim is *revoked* if its job is
+//! cancelled or its entity is deleted.
 
 use std::time::Instant;
 

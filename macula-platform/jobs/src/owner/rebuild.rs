@@ -3,6 +3,10 @@
 //! An undecodable row does not tell how many jobs it had, or which keys they had. So the rebuild derives the counts, the
 //! cursors and the rows of the keys from all other jobs. One commit takes a limited number of rows. Each request therefore
 //! reads the whole queue and corrects as much as fits, and the operator's node repeats it until nothing is left.
+//!
+//! The *survey* is that read. For each key, the survey has the row that is *stored*, and the one that is *derived* from the jobs.
+//! The *window* is the first ready rows, in memory. The number of a ready row begins with its *section*, which stands for a
+//! priority.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -104,6 +108,7 @@ impl OwnerStep for RebuildOperation {
         txn.page(TableRange::new(prefix, from.as_ref().unwrap_or(prefix), PAGE_ROWS)).map(Some)
     }
 
+    /// Does one step of the current stage: surveys a page, deletes the undecodable rows, or corrects rows of keys.
     fn change(
         &mut self,
         txn: &mut QueueTxn,
@@ -168,15 +173,19 @@ impl QueueSurvey {
         } else if row.starts_with(rows::ONCE) {
             decode::<JobOnceRow>(row, value).ok()?;
         } else if row.starts_with(rows::EXPIRY) {
+            // The row counts before its value is checked, because an undecodable one stays, and only loses its digest.
             lower_to(&mut record.next_expiry, row);
             self.expiries.insert(rows::once_of_expiry(row), row.to_owned());
             JobDigest::decode(row, value).ok()?;
         } else if row.starts_with(rows::RESULT) {
+            // The pass that builds the index counts the results.
             decode_jobs(row, value).ok()?;
         } else if !row.starts_with(rows::INDEX) {
+            // Only rows of jobs are left. The pages of the index need no check, because all are built again.
             let state = rows::state_of(row)?;
             if state == JobState::Ready {
                 let number = rows::number_of(row);
+                // `end_row` has to be behind each ready row, which such a number makes impossible.
                 if !sections::is_valid(number) {
                     return None;
                 }

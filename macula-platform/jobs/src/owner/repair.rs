@@ -1,4 +1,8 @@
 //! Requests of operators to a queue.
+//!
+//! A *position* is a row and the number of a job in it, and a *cursor* is its text. The *window* is the first ready rows, in
+//! memory, and knows which jobs workers have claimed. A *dead letter* is a job that was given up. A *loss* is an attempt whose
+//! worker has gone silent.
 
 use macula_platform_entity::Error;
 
@@ -50,6 +54,7 @@ pub(super) fn list(
             return Ok(JobPage { jobs, next: None });
         }
         let Some(mut entries) = txn.decode(&key, &value, decode_jobs) else {
+            // The cursor passes the whole row, so that the next page does not stop there again.
             last = JobPosition { row: key, job: u64::MAX };
             continue;
         };
@@ -89,6 +94,7 @@ fn parse_cursor(table: &str, cursor: &str) -> Result<JobPosition, Error> {
     Err(Error::Invalid(reason))
 }
 
+/// Returns a job as operators see it. The node and the start of a running attempt come from its claim.
 pub(super) fn stored(txn: &QueueTxn, state: JobState, row: String, job: JobEntry) -> StoredJob {
     let failures = &job.failures;
     let is_dead = state == JobState::Dead;

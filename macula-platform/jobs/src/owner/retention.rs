@@ -1,6 +1,10 @@
 //! Results of jobs that have ended, and the expiry of results and dead letters.
 //!
 //! A result is a job without its body. Those of one request share rows, whose keys begin with the time of their expiry.
+//!
+//! A *dead letter* is a job that was given up, and a *sweep* is a pass over all of those. `dead_since_ms` is no later than the
+//! end of any that the sweep has passed. A result is *dropped* if the queue has no space to keep it for its whole time. A request
+//! *saves space* if the store is full or the quota has refused it.
 
 use std::mem;
 

@@ -4,6 +4,10 @@
 //! parked pulls. Such a pull runs again, needs no write, and replies with that commit. The claims of a worker without a parked
 //! pull are for its next one. A pull that chooses its own jobs leaves the other workers their share.
 //!
+//! A worker is on *standby* while the owner remembers its free slots. A *pull* is the request of a worker, numbered by its
+//! *serial*. A *parked* pull waits at the host until it is woken. A worker *rests*, and sends no pulls, while the queue is idle. A
+//! transaction is *flushed* once its ready jobs have rows in the *window*, the first ready rows in memory.
+//!
 //! # Invariants
 //!
 //! 1. In the record, a reservation is a claim like any other. So the next owner assumes that its job runs.
@@ -144,6 +148,7 @@ impl StandbyWorkers {
         rivals
     }
 
+    /// Replaces the entry of a worker by that of its pull, unless a later pull is known. Returns how the pull has arrived.
     fn update_worker(&mut self, txn: &mut QueueTxn, pull: &JobPull, now: Instant) -> PullArrival {
         let mut worker = StandbyWorker::new(txn, pull, now);
         let Some(known) = self.workers.get_mut(&pull.worker) else {
@@ -233,6 +238,7 @@ impl StandbyWorkers {
             return;
         }
 
+        // Workers that have rested are about to pull, and must still find jobs.
         let claims_max = if self.waking(now).is_some() { 1 } else { usize::MAX };
         let mut free_slots = 0_usize;
         let mut by_load = BinaryHeap::new();
@@ -247,6 +253,7 @@ impl StandbyWorkers {
 
         let count = free_slots.min(txn.record.capacity(txn.now_ms()));
         let jobs: Vec<_> = txn.next_jobs().take(count).collect();
+        // Each job counts for the worker with the fewest claims, and among equals for the one with the oldest pull.
         let mut takers = Vec::with_capacity(jobs.len());
         while takers.len() < jobs.len()
             && let Some(Reverse((claims, pulled_at, id))) = by_load.pop()

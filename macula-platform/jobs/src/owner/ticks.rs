@@ -1,6 +1,9 @@
 //! Ticks of one schedule: which one is due, also after a change of its times, and whether that one adds a job.
 //!
 //! The job of a tick has a key of `unique`, which the owner frees when the job starts or is deleted.
+//!
+//! A *tick* is a due time of a schedule, and *fires* by adding a job. A request *saves space* if the store is full or the quota has
+//! refused it. Then a due tick waits.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,9 @@
 //! Work of a queue that time causes. One reminder stands for all of it.
+//!
+//! A *pass* works through a table, a page at a time, and keeps its cursor in the record. The *census* is the passes that count
+//! retries and find the longest blocked job. An *outranked* job has a more urgent one blocked behind it. The *senders* are the
+//! kinds of the entities that have jobs here, and an *erasure* removes the jobs of deleted entities. A worker is *lost* after a
+//! whole lease of silence.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};

@@ -2,6 +2,9 @@
 //!
 //! A job has its key while it waits, so that its next attempt begins after each enqueue that it stands for. A job that stands
 //! for several producers, by `unique` or by `once`, belongs to no entity, whose deletion would take it from the others.
+//!
+//! The *window* is the first ready rows, in memory. The *senders* are the kinds of the entities that have jobs here. A job is
+//! *blocked* while it waits for earlier jobs with its key.
 
 use super::inheritance;
 use super::lookup::row_of;
@@ -157,6 +160,7 @@ impl EarlierJobChange {
         self
     }
 
+    /// Changes the earlier job, and moves it to another row if its new time or priority needs that.
     pub(super) fn apply(self, txn: &mut QueueTxn) {
         let Self { found, detaches, due_ms, priority, .. } = self;
         let edit = |job: &mut JobEntry| {
@@ -171,6 +175,7 @@ impl EarlierJobChange {
             job.priority = priority.unwrap_or(job.priority);
         };
 
+        // The jobs before a blocked one have to inherit its higher priority.
         if found.state() == JobState::Blocked && priority.is_some() {
             inheritance::review(txn, found.job().id);
         }

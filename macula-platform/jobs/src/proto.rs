@@ -299,6 +299,7 @@ impl JobPuller {
     fn stop(&mut self, now: Instant) {
         self.phase = PullerPhase::Stopping;
         self.cancel_all("its worker stops");
+        self.resend_deferred(now);
         self.timers.set(Timer::Abandon, now + CANCEL_TIMEOUT);
         self.timers.set(Timer::Stop, now + STOP_TIMEOUT);
     }
@@ -398,6 +399,7 @@ impl JobPuller {
             slots: self.free_slots().saturating_sub(unsent_results),
             ending: ending.map(|(claim, _)| *claim).chain(self.deferred.claims()).collect(),
             defers_reports: !self.deferred.is_empty(),
+            deferred_count: self.deferred.len(),
             replaces: self.awaits_reply().then_some(self.serial),
             ..JobPull::default()
         }
@@ -498,10 +500,20 @@ impl JobPuller {
         for claim in claims {
             // A claim without a result is that of a cancelled job which the pull has given back.
             let result = self.results.remove(claim).unwrap_or(AttemptEnd::Lost);
-            self.deferred.insert(*claim, result);
+            // A worker that stops gives such a job back. Otherwise the owner would count its silence against the job.
+            if self.phase != PullerPhase::Stopping {
+                self.deferred.insert(*claim, result);
+            }
         }
         if !self.deferred.is_empty() && self.timers.get(Timer::Deferral).is_none() {
             self.timers.set(Timer::Deferral, now + DEFERRAL);
+        }
+    }
+
+    fn resend_deferred(&mut self, now: Instant) {
+        if !self.deferred.is_empty() {
+            self.results.extend(self.deferred.take_all());
+            self.pull_by(now);
         }
     }
 
@@ -692,10 +704,7 @@ impl Machine for JobPuller {
                 Timer::Lease => self.end_lease(),
                 Timer::VoterLease => self.request_voter_lease(now),
                 Timer::Declare => self.outputs.push_back(Output::Declare),
-                Timer::Deferral => {
-                    self.results.extend(self.deferred.take_all());
-                    self.pull_by(now);
-                }
+                Timer::Deferral => self.resend_deferred(now),
                 Timer::Pull | Timer::Late => self.pull(now),
                 Timer::Abandon => {
                     self.running.clear();

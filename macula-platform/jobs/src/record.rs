@@ -139,6 +139,9 @@ pub(crate) struct WorkerEntry {
     /// Times of the pulls that got these claims, by their serials.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) started_ms: BTreeMap<u64, u64>,
+    /// Number of its claims whose results are [deferred](crate::deferred), as of its last pull. Those jobs no longer run.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) deferred: usize,
 }
 
 impl WorkerEntry {
@@ -496,7 +499,13 @@ impl QueueRecord {
 
         let started = self.starts.iter().map(|starts| starts.count).sum();
         let by_rate = rate.count.saturating_sub(started);
-        let by_count = self.options.running_max.min(RUNNING_MAX).saturating_sub(self.running());
+
+        // Jobs with deferred results must not keep others from starting, because only those can free the space that they need.
+        let claims = self.running();
+        let deferred: usize =
+            self.workers.values().map(|worker| worker.deferred.min(worker.claims.len())).sum();
+        let by_option = self.options.running_max.saturating_sub(claims - deferred);
+        let by_count = by_option.min(RUNNING_MAX.saturating_sub(claims));
         if self.is_paused { 0 } else { by_rate.min(by_count) }
     }
 

@@ -299,6 +299,9 @@ pub(crate) struct JobPull {
     /// True if the store has lately refused reports. Then the owner [defers](crate::deferred) the results of jobs with a report.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) defers_reports: bool,
+    /// Number of the claims in `held` whose results are deferred.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(crate) deferred_count: usize,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]

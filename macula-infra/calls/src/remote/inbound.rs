@@ -23,7 +23,7 @@ use super::reply::{
 };
 use super::reply_queue::{QueuedFrame, ReplyEnqueueResult, ReplyQueue};
 use super::serve::{InboundRequest, ServiceRegistry, is_port};
-use super::wire::{BULK, BulkReply, CallRequest, FAILURE, REPLY};
+use super::wire::{BULK, BulkReply, CallRequest, FAILURE, REPLY, URGENT_LEN_MAX};
 
 /// Maximum number of open requests of one peer. Further ones are refused.
 const REQUESTS_MAX: usize = 8_192;
@@ -49,7 +49,7 @@ struct InboundCallEntry {
     _guard: ConnectionGuard,
 }
 
-/// Sink for the urgent requests of a peer: those to a port that have come on the control lane. Their responses take that lane too.
+/// Sink for the urgent requests of a peer: short ones to a port that have come on the control lane. Their responses take that lane too.
 struct UrgentResponses(Arc<InboundCalls>);
 
 /// Requests of one connection's peer.
@@ -176,7 +176,8 @@ impl InboundCalls {
         let me = self.me.upgrade().ok_or(CallError::Interrupted(Interruption::Dropped))?;
 
         // On a saturated link, other calls fill the table and the queue. An urgent response passes that queue.
-        let is_urgent = lane == Lane::Control && is_port(request.to);
+        let is_urgent =
+            lane == Lane::Control && is_port(request.to) && request.body.len() <= URGENT_LEN_MAX;
         let open_max = if is_urgent { REQUESTS_MAX + URGENT_RESERVE } else { REQUESTS_MAX };
         let sink: Arc<dyn CallResponseSink> =
             if is_urgent { Arc::new(UrgentResponses(me)) } else { me };

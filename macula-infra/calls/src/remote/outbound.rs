@@ -31,14 +31,11 @@ use super::node::CallContext;
 use super::reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts, encode_response};
 use super::serve::{InboundRequest, is_port};
 use super::session::{Calls, ExpectedResponse, lost};
-use super::wire::{BULK, CALL, CANCEL, CallRequest, FIRST_KIND};
+use super::wire::{BULK, CALL, CANCEL, CallRequest, FIRST_KIND, URGENT_LEN_MAX};
 use crate::trace;
 
 /// Delay before a call that waits for its node asks the pool for a connection again.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-
-/// Maximum length of an urgent request, in bytes. A longer one would delay the other frames of the control lane.
-const URGENT_LEN_MAX: usize = 4 << 10;
 
 /// Target and options of an outbound call.
 #[derive(Debug, Clone)]

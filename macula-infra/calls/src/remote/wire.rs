@@ -9,6 +9,9 @@ use serde_bytes::Bytes;
 
 use super::headers::Headers;
 
+/// Maximum length of an urgent request, in bytes. A longer one would delay the other frames of the control lane.
+pub(super) const URGENT_LEN_MAX: usize = 4 << 10;
+
 /// The first of the kinds of frames that belong to calls.
 pub const FIRST_KIND: u8 = 0x10;
 

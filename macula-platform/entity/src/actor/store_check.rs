@@ -68,13 +68,13 @@ impl StoreCheck {
         });
         // The embedded store has no id.
         let is_embedded = marker.id.is_empty();
-        let has_worked = self.store.lock().is_some();
+        let has_worked = self.has_worked();
         let store = tokio::select! {
             biased;
             store = &mut open => store,
             () = self.report_silence(), if !is_embedded => open.await,
             // If the embedded store is silent, the lease ends. A read that only waits behind other calls is no reason to give up
-            // the shards. A refusal comes at once.
+            // the shards.
             () = sleep(EMBEDDED_READ_WAIT), if is_embedded && has_worked => parts.stores.open_marked(marker).await,
         }?;
 
@@ -91,6 +91,12 @@ impl StoreCheck {
             self.inbox.push_unbounded(Input::Host(host::Input::Partitioned(is_partitioned)));
         }
         Ok(sampled)
+    }
+
+    /// Returns true if the last check has passed.
+    fn has_worked(&self) -> bool {
+        let has_failed = self.runtime.0.condition.lock().failure_of(HostOperation::Check).is_some();
+        !has_failed && self.store.lock().is_some()
     }
 
     fn note_hazard(&self, hazard: Option<String>) {
@@ -110,8 +116,7 @@ impl StoreCheck {
         condition.lock().note_request(TokioClock.now());
         sleep_past_stall(TokioClock.now() + ttl / 2, ttl).await;
 
-        let has_worked = self.store.lock().is_some();
-        if !has_worked || condition.lock().failure_of(HostOperation::Check).is_some() {
+        if !self.has_worked() {
             return;
         }
 

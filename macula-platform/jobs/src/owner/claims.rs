@@ -217,12 +217,23 @@ impl PullOperation {
 }
 
 /// Returns true if the result of an open claim has to wait, because its report may need space that the store lacks.
-fn defers(txn: &QueueTxn, pull: &JobPull, claim: JobClaim) -> bool {
+fn defers(txn: &QueueTxn, pull: &JobPull, claim: JobClaim, result: &AttemptEnd) -> bool {
     let is_open =
         || txn.record.workers.get(&pull.worker).is_some_and(|it| it.claims.contains(&claim));
+    if !pull.defers_reports || !is_open() {
+        return false;
+    }
+    let Some(job) = txn.window.find(claim.row, claim.job) else { return false };
+
+    // Only the end of a job is reported.
+    let runs_again = match result {
+        _ if job.is_cancelled => false,
+        AttemptEnd::Snoozed(_) => true,
+        AttemptEnd::Failed(_) => job.failures.errors + 1 < txn.record.options.attempts_max,
+        _ => false,
+    };
     // The job of a deleted entity ends without a report, and the deletion waits for that.
-    let reports = |job: &JobEntry| job.report.is_some() && txn.record.erasures.of(job).is_none();
-    pull.defers_reports && is_open() && txn.window.find(claim.row, claim.job).is_some_and(reports)
+    job.report.is_some() && !runs_again && txn.record.erasures.of(job).is_none()
 }
 
 /// Gives a pull the claims of the one that it replaces, so that their jobs count only once against the rate. Returns their number.
@@ -268,7 +279,7 @@ impl OwnerStep for PullOperation {
                 if let Some((claim, result)) = self.pull.results.get(*index) {
                     *index += 1;
                     // A result that is deferred or does not fit keeps its claim, so the worker sends it again.
-                    if defers(txn, &self.pull, *claim) {
+                    if defers(txn, &self.pull, *claim, result) {
                         self.deferred.push(*claim);
                     } else if txn.has_capacity() && worker_of(txn, &self.pull).claims.remove(claim)
                     {
@@ -278,8 +289,9 @@ impl OwnerStep for PullOperation {
                         settle(txn, *claim, result, self.pull.node)?;
                     }
                 } else {
-                    let open = &worker_of(txn, &self.pull).claims;
-                    self.closed.retain(|claim| !open.contains(claim));
+                    let worker = worker_of(txn, &self.pull);
+                    worker.deferred = self.pull.deferred_count.saturating_add(self.deferred.len());
+                    self.closed.retain(|claim| !worker.claims.contains(claim));
                     // The results may have unblocked jobs, which enter the window only when they get a row.
                     txn.flush();
                     self.stage = PullStage::Choose;

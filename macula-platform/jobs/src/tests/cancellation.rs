@@ -87,7 +87,7 @@ async fn busy_worker_is_shown_and_cancels_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_that_listens_keeps_its_turn_while_it_cleans_up() {
+async fn handler_that_listens_keeps_its_key_while_it_cleans_up() {
     let (mut cluster, number) = JobCluster::of(keeping()).await;
     let handler = |task: Task, cx: JobContext| async move {
         if task.work_ms > 0 {

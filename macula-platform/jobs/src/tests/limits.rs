@@ -184,6 +184,36 @@ async fn store_without_space_for_reports_starts_its_other_jobs() {
     cluster.until(|_| cluster.workers[&node].0.problems().is_empty()).await;
 }
 
+/// Returns a cluster whose full store has refused the report of its first job, which is followed by one that fails once.
+async fn with_refused_report(queue: Queue<Task>) -> (JobCluster, u8) {
+    let (mut cluster, node) = JobCluster::of(queue).await;
+    cluster.host_orders().await;
+    cluster.queue.pause().await.unwrap();
+    for job in [Task { result_len: 20_000, ..task(0, &[]) }, task(1, &[Step::Fail, Step::Succeed])]
+    {
+        Submission::of(job).place(&cluster.jobs, "a").await.unwrap();
+    }
+    cluster.until(|it| it.ready == 2).await;
+
+    leave_space(&cluster, 3_000);
+    cluster.queue.resume().await.unwrap();
+    sleep(10 * SECOND).await;
+    (cluster, node)
+}
+
+#[tokio::test(start_paused = true)]
+async fn deferred_result_keeps_no_other_job_from_its_start_and_its_retry() {
+    let (cluster, _) = with_refused_report(queue().running_max(1)).await;
+    assert_eq!(cluster.runs(|run| (run.token, run.attempt)), [(0, 1), (1, 1), (1, 2)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_that_stops_gives_back_the_jobs_of_deferred_results() {
+    let (mut cluster, node) = with_refused_report(queue()).await;
+    cluster.stop_worker(node).await;
+    assert_eq!(cluster.until(|_| true).await.running, 0);
+}
+
 #[tokio::test(start_paused = true)]
 async fn worker_keeps_a_bounded_length_of_deferred_results() {
     let (mut cluster, _) = JobCluster::of(queue().concurrency_max(1)).await;

@@ -143,7 +143,7 @@ pub(super) enum JobCommand {
     Cancel(JobChangeArgs),
     /// Delete jobs that do not run. An entity that waits for such a job gets an error.
     ///
-    /// Blocked jobs take the turns of deleted ones. So empty a queue with `--all`, and not state by state.
+    /// Blocked jobs take the places of deleted ones. So empty a queue with `--all`, and not state by state.
     /// `--state delayed` is refused if it has scheduled jobs: choose `retrying` or `scheduled`.
     #[command(after_help = "Example:\n  macula job delete mail mail-17")]
     Delete(JobChangeArgs),

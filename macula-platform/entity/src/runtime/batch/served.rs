@@ -71,7 +71,7 @@ struct State {
     /// Outcomes, each with the index of its call.
     ready: Vec<(usize, Response)>,
     /// Bytes of the budget that the batch holds.
-    held_len: usize,
+    reserved_len: usize,
 }
 
 impl ServedBatches {
@@ -91,7 +91,8 @@ impl ServedBatches {
             return None;
         }
 
-        let state = State { running: count, ready: Vec::with_capacity(count), held_len: 0 }.into();
+        let state =
+            State { running: count, ready: Vec::with_capacity(count), reserved_len: 0 }.into();
         let budget = Arc::clone(&self.budget);
         Some(Arc::new(ServedBatch { caller, budget, state, changed: Notify::new() }))
     }
@@ -151,7 +152,7 @@ impl ServedBatch {
         }
 
         let mut state = self.state.lock();
-        state.held_len += extra_len;
+        state.reserved_len += extra_len;
         state.running -= 1;
         state.ready.push((index, response));
         let has_changed = state.running == 0 || state.ready.len() == 1;
@@ -170,7 +171,7 @@ impl ServedBatch {
     /// Takes the outcomes for one response, the short ones first. Returns also whether more will follow.
     fn take(&self, len_max: usize) -> (Vec<(usize, Response)>, bool) {
         let mut state = self.state.lock();
-        if state.held_len > 0 {
+        if state.reserved_len > 0 {
             state.ready.sort_by_key(|(_, response)| excess(len_of(response)));
         }
         let mut count = 0;
@@ -185,7 +186,7 @@ impl ServedBatch {
             freed_len += excess(len);
         }
 
-        state.held_len -= freed_len;
+        state.reserved_len -= freed_len;
         self.budget.lock().release(self.caller, count, freed_len);
         let rest = state.ready.split_off(count);
         let has_more = state.running + rest.len() > 0;
@@ -195,8 +196,8 @@ impl ServedBatch {
 
 impl Drop for ServedBatch {
     fn drop(&mut self) {
-        let State { running, ready, held_len } = self.state.get_mut();
-        self.budget.lock().release(self.caller, *running + ready.len(), *held_len);
+        let State { running, ready, reserved_len } = self.state.get_mut();
+        self.budget.lock().release(self.caller, *running + ready.len(), *reserved_len);
     }
 }
 

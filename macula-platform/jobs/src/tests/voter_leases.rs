@@ -1,4 +1,4 @@
-//! Reads of holds, and a worker that gets none.
+//! Reads of voter leases, and a worker that gets none.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::wire::{JobPull, Request};
 use crate::worker_lease::WorkerLease;
 
 #[tokio::test(start_paused = true)]
-async fn owner_reads_only_the_holds_of_overdue_workers_that_do_not_pull() {
+async fn owner_reads_only_the_voter_leases_of_overdue_workers_that_do_not_pull() {
     let mut record = QueueRecord::default();
     for (id, silent_s) in [(1, 2), (2, 2), (3, 1), (4, 6), (12, 5)] {
         record.workers.insert(id, WorkerEntry { lease_s: 5, silent_s, ..WorkerEntry::default() });
@@ -41,7 +41,7 @@ async fn owner_reads_only_the_holds_of_overdue_workers_that_do_not_pull() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outage_without_a_hold_cancels_the_attempt_and_logs_the_cause() {
+async fn outage_without_a_voter_lease_cancels_the_attempt_and_logs_the_cause() {
     start_log();
     let cluster = start().await;
     let job = cluster.jobs.enqueue(&task(0, &[Step::Hang, Step::Succeed])).await.unwrap().id;

@@ -425,6 +425,7 @@ impl Machine for ShardHost {
             }
             Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),
             Input::Confirm { kind, shards, reply, responder } => {
+                // A search by label asks how complete the labels of some shards are. Only their owner's reply is valid.
                 let epoch =
                     |number| self.shards.open_epoch(&ShardId { number, kind: Arc::clone(&kind) });
                 let owns = shards.into_iter().all(|number| epoch(number).is_some());

@@ -158,6 +158,7 @@ impl PullOperation {
     /// Returns the jobs that are claimed for this pull, and the news about the claims that the pull has named.
     fn reply(&self, txn: &mut QueueTxn) -> PullReply {
         txn.record.remove_idle_workers();
+        // The list of lost workers serves only to void the losses of stored jobs.
         let has_jobs = txn.record.bytes > 0;
         if !has_jobs {
             txn.record.lost_workers.clear();
@@ -166,6 +167,7 @@ impl PullOperation {
         let now_ms = txn.now_ms();
         let mut jobs = Vec::new();
         if let Some(worker) = txn.record.workers.get_mut(&self.pull.worker) {
+            // Operators see since when each job runs.
             worker.note_starts(now_ms);
             for claim in worker.claims.iter().filter(|claim| claim.serial == self.pull.serial) {
                 if let Some(job) = txn.window.get(claim.row, claim.job) {
@@ -356,6 +358,9 @@ fn count_loss(
     let saves_space = txn.saves_space();
     let job = claimed_job(&mut txn.window, claim);
     let attempt = job.attempts().saturating_add(1);
+
+    // A loss is void once its worker pulls again, because the job has then crashed no process. `review` applies that to the earlier
+    // losses, and `lost_by` and `note_lost` allow it for this one.
     losses::review(&mut job.failures, &txn.record, now_ms);
     job.failures.losses += 1;
     if !saves_space {

@@ -258,6 +258,7 @@ impl OwnerStep for SetAside {
         let due_ms = self.due_ms(txn);
         let mut job = mem::take(&mut self.job);
         job.due_ms = Some(due_ms.unwrap_or_else(|| txn.now_ms()));
+        // A job without a due time is a dead letter, so the nodes that await its result have to ask again.
         if due_ms.is_none() {
             txn.record.note_end();
         }

@@ -227,6 +227,7 @@ impl ShardHost {
         self.quotas.settle(address, changes.growth(), CommitFate::Stored);
         activation.upkeep.note_commit();
         deletion::note_commit(address, activation, changes.receivers());
+        // A message or a reminder has succeeded for good, so reports may stop naming the entity as failing.
         if !commit.handled().is_empty() {
             self.clear_problem(address, activation);
         }

@@ -357,7 +357,7 @@ impl Effects<JobPuller> for PullerEffects {
     }
 
     fn observe(&mut self, machine: &JobPuller) {
-        if !machine.awaits_reply() {
+        if !machine.has_pull_in_flight() {
             self.waiting = None;
         }
 

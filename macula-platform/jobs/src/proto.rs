@@ -248,7 +248,7 @@ impl JobPuller {
         self.open_claims > 0
     }
 
-    pub(crate) const fn awaits_reply(&self) -> bool {
+    pub(crate) const fn has_pull_in_flight(&self) -> bool {
         matches!(self.progress, PullProgress::InFlight(_))
     }
 
@@ -400,7 +400,7 @@ impl JobPuller {
             ending: ending.map(|(claim, _)| *claim).chain(self.deferred.claims()).collect(),
             defers_reports: !self.deferred.is_empty(),
             deferred_count: self.deferred.len(),
-            replaces: self.awaits_reply().then_some(self.serial),
+            replaces: self.has_pull_in_flight().then_some(self.serial),
             ..JobPull::default()
         }
     }

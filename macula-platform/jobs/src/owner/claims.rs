@@ -20,6 +20,7 @@ use macula_platform_entity::{CallParking, Error};
 
 use super::cancellation::{end_revoked, is_revoked};
 use super::follow_up::SetAside;
+use super::inheritance;
 use super::lifecycle::{dead_letter, finish};
 use super::losses;
 use super::moves::prefetch_keys;
@@ -112,7 +113,7 @@ impl PullOperation {
                 pull.results.push((claim, AttemptEnd::Lost));
             } else {
                 worker_of(txn, &pull).claims.remove(&claim);
-                txn.window.set_claimed(claim, false);
+                inheritance::unclaim(txn, claim);
             }
         }
         Ok(Self::new(pull, named, PullStage::Settle { index: 0 }))
@@ -405,7 +406,7 @@ fn count_lapse(txn: &mut QueueTxn, claim: JobClaim, node: Option<NodeId>) -> Res
 fn offer_again(txn: &mut QueueTxn, claim: JobClaim, error: &str) -> Result<(), Error> {
     if !claimed_job(&mut txn.window, claim).is_suspect() {
         // The job keeps its place. A full store would have no space for an error.
-        txn.window.set_claimed(claim, false);
+        inheritance::unclaim(txn, claim);
         txn.touch(claim.row);
         return Ok(());
     }

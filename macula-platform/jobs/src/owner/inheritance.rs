@@ -14,6 +14,7 @@ use super::lookup::{self, row_of};
 use super::step::{OwnerStep, QueueRow, StepProgress, StepStop, TxnReader};
 use super::txn::{FoundJob, QueueTxn};
 use crate::priority::Priority;
+use crate::record::JobClaim;
 use crate::rows::{self, ActiveJob, JobEntry, KeyRow, decode_jobs};
 use crate::status::JobState;
 
@@ -100,6 +101,16 @@ pub(super) fn raise_for(txn: &mut QueueTxn, row: &KeyRow, blocked: Priority) {
     }
 }
 
+/// Ends a claim whose job keeps its place. An urgent job that has arrived during the claim has not raised it.
+pub(super) fn unclaim(txn: &mut QueueTxn, claim: JobClaim) {
+    txn.window.set_claimed(claim, false);
+
+    let has_key = txn.window.find(claim.row, claim.job).is_some_and(|job| job.key.is_some());
+    if has_key && txn.record.count_of(JobState::Blocked) > 0 && !txn.saves_space() {
+        review(txn, claim.job);
+    }
+}
+
 /// Has the reminder compare a job with the others of its key.
 pub(super) fn review(txn: &mut QueueTxn, job: u64) {
     if txn.record.outranked.len() < OUTRANKED_MAX {
@@ -181,7 +192,7 @@ fn compare(txn: &TxnReader<'_>, found: FoundJob) -> Result<RaiseStep, StepStop> 
         return Ok(RaiseStep::NoteBlocked { key: KeyedRow { name, row }, number, priority: own });
     }
 
-    // A job that runs inherits if it is delayed for another attempt.
+    // A job that runs inherits if it is delayed for another attempt, or given back.
     let priority = inherited(txn, key, &row, own)?;
     let waits = matches!(found.state(), JobState::Ready | JobState::Delayed);
     if waits && priority.outranks(own) {

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_platform_entity::TurnWakes;
 
+use super::inheritance;
 use super::txn::QueueTxn;
 use super::window::NextJob;
 use crate::compat;
@@ -372,17 +373,17 @@ fn can_stand_by(txn: &QueueTxn, pull: &JobPull) -> bool {
 /// Ends the claims for one pull. Returns their number.
 fn take_back(txn: &mut QueueTxn, worker: u64, serial: u64) -> usize {
     let Some(worker) = txn.record.workers.get_mut(&worker) else { return 0 };
-    let count_before = worker.claims.len();
 
     // A cancelled job ends with its claim, which only a pull or the lease can do.
     let is_cancelled =
         |claim: JobClaim| txn.window.find(claim.row, claim.job).is_some_and(|job| job.is_cancelled);
     let ended =
         worker.claims.extract_if(.., |claim| claim.serial == serial && !is_cancelled(*claim));
-    for claim in Vec::from_iter(ended) {
-        txn.window.set_claimed(claim, false);
+    let ended = Vec::from_iter(ended);
+    for claim in &ended {
+        inheritance::unclaim(txn, *claim);
     }
-    count_before - worker.claims.len()
+    ended.len()
 }
 
 fn claim_count(record: &QueueRecord, worker: u64) -> usize {

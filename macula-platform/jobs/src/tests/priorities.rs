@@ -156,6 +156,20 @@ async fn running_and_scheduled_jobs_inherit_for_their_next_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn job_that_its_worker_gives_back_inherits() {
+    let (mut cluster, node) = JobCluster::of(queue()).await;
+    cluster.jobs.enqueue(&task(0, &[Step::Hang])).key("a").priority(Low).await.unwrap();
+    cluster.until(|it| it.running == 1).await;
+    cluster.jobs.enqueue(&task(1, &[])).key("a").priority(High).await.unwrap();
+    sleep(3 * SECOND).await;
+
+    cluster.stop_worker(node).await;
+    sleep(3 * SECOND).await;
+    let ready = cluster.list(JobState::Ready, 10).await;
+    assert_eq!(Vec::from_iter(ready.iter().map(|job| job.priority)), [High]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn cancelled_urgent_job_raises_no_further_job() {
     let (cluster, _) = backlog(Low).await;
     let mut ids = Vec::new();

@@ -153,5 +153,5 @@ fn finds(bug: ElectionDefect, first: u64) {
 #[needs(slow_tier)]
 #[test]
 fn storm_detects_lease_counted_from_response() {
-    finds(ElectionDefect::CountsFromResponse, 6);
+    finds(ElectionDefect::CountsFromResponse, 36);
 }

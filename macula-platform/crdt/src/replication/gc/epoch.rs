@@ -116,7 +116,7 @@ impl GroupAncestry {
 
     /// Returns `true` if a node of the group `other`, at `epoch`, has missed too much.
     ///
-    /// It has missed more than the last GC round of this group, or has collected different
+    /// Such a node has missed more than the last GC round of this group, or has collected different
     /// replicas. The last GC round ended the epoch `last`.
     ///
     /// Nodes of a group that was left counted as members at first. They have missed too much if

@@ -26,6 +26,9 @@ const FAILOVERS: usize = 100;
 /// Number of watchers of one prefix.
 const WATCHES: usize = 64;
 
+/// Time without a write before each put of `put_after_rest`.
+const REST: Duration = Duration::from_millis(150);
+
 /// Samples of each round: operations per second, or latencies in microseconds.
 #[derive(Default)]
 struct KeyValueSamples {
@@ -33,6 +36,7 @@ struct KeyValueSamples {
     append_64: Vec<f64>,
     append_1024: Vec<f64>,
     sequential: Vec<f64>,
+    after_rest: Vec<f64>,
     put_64: Vec<f64>,
     put_1024: Vec<f64>,
     linearizable: Vec<f64>,
@@ -71,6 +75,7 @@ async fn measure(
 
         let put = load.run(KvOperation::Put, 1, part(1_000, 1)).await?;
         samples.sequential.extend(micros(&put.each));
+        samples.after_rest.extend(micros(&load.put_after_rest(REST, part(100, 1)).await?));
         samples.put_64.push(load.run(KvOperation::Put, 64, part(40_000, 64)).await?.rate());
         samples
             .put_1024
@@ -98,6 +103,7 @@ fn report(mut samples: KeyValueSamples, mut failovers: Vec<f64>) -> Vec<Measure>
     let append_p99 = quantile(&mut samples.append, 0.99);
     let append_64 = quantile(&mut samples.append_64, 0.5);
     let append_1024 = quantile(&mut samples.append_1024, 0.5);
+    let sequential = quantile(&mut samples.sequential, 0.5);
     let linearizable = quantile(&mut samples.linearizable, 0.5);
     let batches = "appends to a file, with one fdatasync for as many values";
 
@@ -105,10 +111,14 @@ fn report(mut samples: KeyValueSamples, mut failovers: Vec<f64>) -> Vec<Measure>
         Measure::new("file_append", "us", append)
             .p99(append_p99)
             .note("256 bytes each, written and synced with fdatasync, one after another"),
-        Measure::new("put_sequential", "us", quantile(&mut samples.sequential, 0.5))
+        Measure::new("put_sequential", "us", sequential)
             .p99(quantile(&mut samples.sequential, 0.99))
             .against("one append with fdatasync", append)
             .note("one caller on a fourth node, values of 256 bytes"),
+        Measure::new("put_after_rest", "us", quantile(&mut samples.after_rest, 0.5))
+            .p99(quantile(&mut samples.after_rest, 0.99))
+            .against("a put that follows another at once", sequential)
+            .note("the same caller, after 150 ms without a write"),
         Measure::new("put_64", "1/s", quantile(&mut samples.put_64, 0.5))
             .against(batches, append_64)
             .note("64 callers"),

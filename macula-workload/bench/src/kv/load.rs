@@ -85,6 +85,23 @@ impl Load {
         Ok(KvTimings { each: all, took: TokioClock.now() - began })
     }
 
+    /// Puts `puts` values, each after a `rest`. Returns the time of each put.
+    pub(super) async fn put_after_rest(
+        &self,
+        rest: Duration,
+        puts: usize,
+    ) -> anyhow::Result<Vec<Duration>> {
+        let mut took = Vec::with_capacity(puts);
+        for number in (0..).take(puts) {
+            tokio::time::sleep(rest).await;
+
+            let began = TokioClock.now();
+            self.once(KvOperation::Put, key(number)).await?;
+            took.push(TokioClock.now() - began);
+        }
+        Ok(took)
+    }
+
     async fn once(&self, operation: KvOperation, key: Bytes) -> anyhow::Result<()> {
         match operation {
             KvOperation::Put => drop(self.kv.put(key, self.value.clone()).await?),

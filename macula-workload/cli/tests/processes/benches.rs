@@ -186,6 +186,7 @@ fn bench_kv_reports_all_figures_and_disk() {
         &[
             "file_append",
             "put_sequential",
+            "put_after_rest",
             "put_64",
             "put_1024",
             "get_linearizable_64",

@@ -156,6 +156,33 @@ pub trait RequestClient: Debug + Send + Sync {
         self.call(node, request, timeout)
     }
 
+    /// Sends a short request in a bare frame, and waits for the response without a time limit. A frame costs less than a
+    /// [call](Self::call), because it has no deadline, no headers and no task.
+    ///
+    /// Returns `None` if no response will come, for any reason: for example, the node has no connection, runs an earlier
+    /// release, or refuses the request. The sender then makes a call, which reports the reason. The node may have handled
+    /// the frame, so a repetition of the request must do no harm.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the node may still handle the request.
+    #[doc(hidden)]
+    fn exchange_frame<'a>(
+        &'a self,
+        _node: NodeId,
+        _request: &'a [u8],
+        _priority: FramePriority,
+    ) -> BoxedFuture<'a, Option<Bytes>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// Sends a short notice in a bare frame, which gets no response and may be lost. Returns false if nothing was sent,
+    /// for example because the node is not known to take frames.
+    #[doc(hidden)]
+    fn post_frame(&self, _node: NodeId, _notice: &[u8]) -> bool {
+        false
+    }
+
     /// Returns the time that is left for the call that the current task answers, or `None` if it answers none.
     fn time_left(&self) -> Option<Duration> {
         None
@@ -209,6 +236,23 @@ pub trait RequestHandler: Debug + Send + Sync {
         let served = self.serve(caller.node(), request);
         Box::pin(async move { served.await.map_err(RequestRefusal::Failed) })
     }
+
+    /// Returns the response to a [bare frame](RequestClient::exchange_frame), or `None` to decline it. The response to a
+    /// [notice](RequestClient::post_frame) is dropped. The frames of a connection share one task, so the future must not block.
+    #[doc(hidden)]
+    fn serve_frame(&self, _caller: Caller, _frame: Bytes) -> BoxedFuture<'static, Option<Vec<u8>>> {
+        Box::pin(std::future::ready(None))
+    }
+}
+
+/// Priority of a [bare frame](RequestClient::exchange_frame) on its connection.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FramePriority {
+    /// The frame keeps its place among the calls.
+    Normal,
+    /// The frame waits behind no call, as an [urgent request](RequestClient::call_urgently).
+    Urgent,
 }
 
 /// Reason why a request has no response.

@@ -151,7 +151,11 @@ struct Slow {
     way: From,
     dice: Mutex<SeededRng>,
     most: Duration,
+    lags: ResponseLags,
 }
+
+/// Delays that replace the random ones of some nodes.
+type ResponseLags = Arc<Mutex<BTreeMap<NodeId, Duration>>>;
 
 impl RequestClient for Slow {
     fn call<'a>(
@@ -164,7 +168,8 @@ impl RequestClient for Slow {
             let answer = self.way.call(node, question, within).await;
             let most = u64::try_from(self.most.as_millis()).unwrap();
             let ms = self.dice.lock().gen_range(most + 1);
-            tokio::time::sleep(Duration::from_millis(ms)).await;
+            let lag = self.lags.lock().get(&self.way.1).copied();
+            tokio::time::sleep(lag.unwrap_or_else(|| Duration::from_millis(ms))).await;
             answer
         })
     }
@@ -207,6 +212,7 @@ pub(crate) struct Nodes {
     pub(crate) busy_ms_max: u64,
     pub(crate) writes: Writes,
     rates: BTreeMap<u8, u32>,
+    lags: ResponseLags,
     lives: u64,
 }
 
@@ -225,9 +231,9 @@ impl Nodes {
             world.group.timers.insert(number, Skewed::new(rate));
         }
         let world = world.grown(3).await;
-        let (nodes, log) = Default::default();
+        let (nodes, log, lags) = Default::default();
         let (slowness, busy_ms_max, writes, lives) = Default::default();
-        Self { world, nodes, log, dice, bug, slowness, busy_ms_max, writes, rates, lives }
+        Self { world, nodes, log, dice, bug, slowness, busy_ms_max, writes, rates, lags, lives }
     }
 
     /// A process of a candidate's node that takes part in nothing yet.
@@ -251,7 +257,7 @@ impl Nodes {
         let most = if self.dice.gen_bool(0.5) { self.slowness } else { Duration::ZERO };
         let parts = kv::StoreClientParts {
             node: node(number),
-            call: Arc::new(Slow { way: way(Lane::Kv), dice, most }),
+            call: Arc::new(Slow { way: way(Lane::Kv), dice, most, lags: Arc::clone(&self.lags) }),
             change: Arc::new(way(Lane::Change)),
             directory: self.world.board.at(node(number)),
             local: None,
@@ -291,6 +297,20 @@ impl Nodes {
 
     pub(crate) fn cut(&self, number: u8) {
         self.world.cut(number);
+    }
+
+    /// Delays the responses to a node more and more, and then cuts the node off until its lease has ended.
+    ///
+    /// The last keep-alives are acknowledged long after the leader has counted them.
+    pub(crate) async fn congest_and_cut(&self, number: u8) {
+        for lag in [TTL / 3, TTL * 3 / 5] {
+            self.lags.lock().insert(node(number), lag);
+            tokio::time::sleep(TTL / 3).await;
+        }
+        self.lags.lock().remove(&node(number));
+
+        self.cut(number);
+        tokio::time::sleep(TTL * 3 / 2).await;
     }
 
     pub(crate) fn stop(&self, number: u8) {

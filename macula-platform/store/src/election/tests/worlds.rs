@@ -107,7 +107,8 @@ async fn storm(seed: u64, bug: Option<ElectionDefect>, writes: Writes) -> Result
         // Most faults hit the leader.
         let victim = last.filter(|_| nodes.dice.gen_bool(0.7)).unwrap_or(any);
         match nodes.dice.gen_range(8) {
-            0 | 1 => nodes.cut(victim),
+            0 => nodes.cut(victim),
+            1 => nodes.congest_and_cut(victim).await,
             2 | 3 => nodes.stop(victim),
             4 => {
                 CANDIDATES.into_iter().for_each(|number| nodes.go_on(number));
@@ -174,9 +175,9 @@ fn deposed_leader_never_acts_or_writes_under_another_leader() {
     );
 }
 
-/// Asserts that one of 300 seeds finds a planted bug. The search begins at `first`, which finds it.
-fn finds(bug: ElectionDefect, first: u64) {
-    let mut seeds = first..first + 300;
+/// Asserts that one of 30 seeds finds a planted bug.
+fn finds(bug: ElectionDefect) {
+    let mut seeds = 0..30;
     let found =
         seeds.find_map(|seed| in_virtual_time(storm(seed, Some(bug), Writes::Nothing)).err());
     println!("{bug:?}: {found:?}");
@@ -185,7 +186,7 @@ fn finds(bug: ElectionDefect, first: u64) {
 
 #[test]
 fn storm_detects_lease_counted_from_response() {
-    finds(ElectionDefect::CountsFromResponse, 3);
+    finds(ElectionDefect::CountsFromResponse);
 }
 
 #[test]

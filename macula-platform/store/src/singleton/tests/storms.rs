@@ -39,12 +39,9 @@ async fn storm(seed: u64, bug: Option<ElectionDefect>) -> Result<u64, String> {
         let any = usize::try_from(stage.nodes.dice.gen_range(3)).unwrap();
         let runs = stage.seen().map(|seen| seen.number);
         let victim = runs.filter(|_| stage.nodes.dice.gen_bool(0.7)).unwrap_or(CANDIDATES[any]);
-        let what = stage.nodes.dice.gen_range(11);
-        // The bug shows only at a node without contact to the cluster.
-        let what =
-            if bug == Some(ElectionDefect::CountsFromResponse) { what % 3 / 2 * 10 } else { what };
-        match what {
-            0 | 1 => stage.nodes.cut(victim),
+        match stage.nodes.dice.gen_range(11) {
+            0 => stage.nodes.cut(victim),
+            1 => stage.nodes.congest_and_cut(victim).await,
             2 | 3 => stage.stop(victim),
             4 => stage.crash(victim),
             5 => stage.finish(victim),
@@ -144,14 +141,14 @@ fn singleton_restarts_on_another_node_in_bounded_time_after_kill() {
     }
 }
 
-/// Asserts that one of 30 seeds finds a planted bug. The search begins at `first`, which finds it.
-fn finds(bug: ElectionDefect, first: u64) {
-    let found = (first..first + 30).find_map(|seed| in_virtual_time(storm(seed, Some(bug))).err());
+/// Asserts that one of 30 seeds finds a planted bug.
+fn finds(bug: ElectionDefect) {
+    let found = (0..30).find_map(|seed| in_virtual_time(storm(seed, Some(bug))).err());
     assert!(found.as_ref().is_some_and(|found| !found.contains("heal")), "{bug:?}: {found:?}");
 }
 
 #[needs(slow_tier)]
 #[test]
 fn storm_detects_lease_counted_from_response() {
-    finds(ElectionDefect::CountsFromResponse, 36);
+    finds(ElectionDefect::CountsFromResponse);
 }

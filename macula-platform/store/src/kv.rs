@@ -44,6 +44,7 @@ pub mod limits;
 pub mod metrics;
 mod reserved_keys;
 pub(crate) mod server;
+mod sliced;
 pub mod state;
 mod validate;
 pub(crate) mod voters;

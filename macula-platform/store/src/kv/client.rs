@@ -43,8 +43,9 @@ use super::command::{
     Command, KeyValue, KvCommandResult, KvRejection, KvSessionRequest, LeaseId, Revision,
     SessionHeader, TxnOp,
 };
-use super::compact_put::CompactPut;
+use super::compact_put::{CompactPut, put_command};
 use super::config::{Config, InvalidStoreConfig};
+use super::limits::BRIEF_TIMEOUT_MAX;
 use super::state::KeyPage;
 use super::validate;
 use super::wire::{self, Apply, Consistency, KvRequest, KvResponse, LeaseUse};
@@ -53,7 +54,7 @@ use discovery::{KvRequestTarget, StoreClientParts};
 use error::{Error, expected};
 use rollback::{ClusterRevision, RollbackDetector};
 use router::{Answered, VoterRouter};
-use session::{InFlightCommand, KvSessionPool, OPENING};
+use session::{InFlightCommand, KvSessionKind, KvSessionPool, OPENING};
 
 /// Time that a request leaves to the call within which it is made, so that the caller gets the reason of a failure.
 /// Short calls leave a quarter of their time.
@@ -89,7 +90,8 @@ pub(super) struct Inner {
     batches: BatchQueues,
     rollbacks: RollbackDetector,
     pub(super) config: Config,
-    sessions: KvSessionPool,
+    brief_sessions: KvSessionPool,
+    patient_sessions: KvSessionPool,
 }
 
 /// Result of a transaction.
@@ -141,11 +143,19 @@ impl Kv {
         config.check()?;
         let router =
             Arc::new(VoterRouter::new(parts, founder, Duration::from_millis(config.attempt_ms)));
-        let sessions = KvSessionPool::new(config.sessions_max);
+        let brief_sessions = KvSessionPool::new(KvSessionKind::Brief, config.sessions_max);
+        let patient_sessions = KvSessionPool::new(KvSessionKind::Patient, config.sessions_max);
         let timeout = Duration::from_millis(config.within_ms);
         let batches = BatchQueues::new(&router);
         let rollbacks = RollbackDetector::default();
-        let inner = Arc::new(Inner { router, batches, rollbacks, config, sessions });
+        let inner = Arc::new(Inner {
+            router,
+            batches,
+            rollbacks,
+            config,
+            brief_sessions,
+            patient_sessions,
+        });
         Ok(Self { inner, timeout, used_cluster: Arc::default(), drain: DrainSignal::default() })
     }
 
@@ -210,12 +220,13 @@ impl Kv {
     /// Sends a request that concerns a cluster's data.
     async fn send(
         &self,
-        request: &KvRequest,
+        mut request: KvRequest,
         target: KvRequestTarget,
         until: Instant,
     ) -> Result<Answered, Error> {
         let used = self.used_cluster();
-        let answered = self.inner.router.send(request, target, until, Duration::ZERO, used).await;
+        let answered =
+            self.inner.router.send(&mut request, target, until, Duration::ZERO, used).await;
         self.record_cluster(&answered);
         answered
     }
@@ -223,7 +234,7 @@ impl Kv {
     /// Sends the read of a key with a consistency, or a write.
     async fn send_batched(
         &self,
-        request: &dyn Batchable,
+        request: &mut Batchable,
         level: Option<Consistency>,
         until: Instant,
     ) -> Result<Answered, Error> {
@@ -281,13 +292,14 @@ impl Kv {
     pub(super) fn set_used_cluster(&self, found: MemberId) {
         let before = self.used_cluster.lock().replace(found);
         if before != Some(found) {
-            self.inner.sessions.clear();
+            self.inner.brief_sessions.clear();
+            self.inner.patient_sessions.clear();
         }
     }
 
     pub(super) async fn read(
         &self,
-        request: &KvRequest,
+        request: KvRequest,
         level: Consistency,
     ) -> Result<KvResponse, Error> {
         let before = self.revision_before(level);
@@ -313,10 +325,9 @@ impl Kv {
         // Boxed, so that programs do not compile it again.
         Box::pin(async move {
             validate::command(&command)?;
-            let request = |header: SessionHeader| {
-                KvRequest::Apply(Apply::new(header.with(command.clone()), purpose))
-            };
-            self.apply_in_session(values_len(&command), request).await
+            let len = values_len(&command);
+            let apply = Apply::new(SessionHeader::default().with(command), purpose);
+            self.apply_in_session(len, &mut Batchable::Request(KvRequest::Apply(apply))).await
         })
     }
 
@@ -324,32 +335,44 @@ impl Kv {
     fn apply_blind(&self, command: Command) -> BoxFuture<'_, Result<KvCommandResult, Error>> {
         Box::pin(async move {
             validate::blind_command(&command)?;
-            let request = |header: SessionHeader| {
-                KvRequest::Apply(Apply::blind(header.with(command.clone())))
-            };
-            self.apply_in_session(values_len(&command), request).await
+            let len = values_len(&command);
+            let apply = Apply::blind(SessionHeader::default().with(command));
+            self.apply_in_session(len, &mut Batchable::Request(KvRequest::Apply(apply))).await
         })
     }
 
-    /// Applies a put that [fits](CompactPut::fits) the compact form.
-    async fn put_compact(&self, key: &[u8], value: &[u8]) -> Result<Revision, Error> {
-        let result =
-            self.apply_in_session(value.len(), |header| CompactPut { header, key, value }).await?;
+    /// Applies a put without a lease. The voters neither return nor keep the value that it replaces.
+    async fn put_blind(&self, key: Bytes, value: Bytes) -> Result<Revision, Error> {
+        let result = if CompactPut::fits(&key, &value) {
+            let len = value.len();
+            let mut put = Batchable::Put { header: SessionHeader::default(), key, value };
+            self.apply_in_session(len, &mut put).await?
+        } else {
+            self.apply_blind(put_command(key, value)).await?
+        };
         expected!(result, KvCommandResult::Done { revision, .. } => revision)
     }
 
-    /// Applies a command with values of `len` bytes.
-    async fn apply_in_session<R: Batchable>(
+    /// Returns the sessions for commands with the time limit of this handle.
+    fn sessions(&self) -> &KvSessionPool {
+        if self.timeout <= BRIEF_TIMEOUT_MAX {
+            &self.inner.brief_sessions
+        } else {
+            &self.inner.patient_sessions
+        }
+    }
+
+    /// Gives a command with values of `len` bytes its header, and applies it.
+    async fn apply_in_session(
         &self,
         len: usize,
-        request: impl Fn(SessionHeader) -> R,
+        request: &mut Batchable,
     ) -> Result<KvCommandResult, Error> {
-        let sessions = &self.inner.sessions;
+        let sessions = self.sessions();
         let until = self.until();
         let new_id = || {
             let mut random = self.inner.router.voters.random.lock();
-            // The lowest bit is set, so that the id is never `NO_SESSION`.
-            u128::from(random.next_u64()) << 64 | u128::from(random.next_u64() | 1)
+            u128::from(random.next_u64()) << 64 | u128::from(random.next_u64())
         };
 
         loop {
@@ -368,10 +391,11 @@ impl Kv {
                 None => Box::pin(self.open(&in_flight, until)).await?,
             };
 
-            match self.apply_once(&request(in_flight.header(opened)), until).await? {
+            request.set_header(in_flight.header(opened));
+            match self.apply_once(request, until).await? {
                 // The session was evicted. Another session may send the command only if no attempt can have been applied.
                 (KvCommandResult::Refused(KvRejection::Forgotten), was_tried) => {
-                    self.inner.sessions.forget(&in_flight.session);
+                    sessions.forget(&in_flight.session);
                     if was_tried {
                         return Err(Error::Unknown(KvRejection::Forgotten.to_string()));
                     }
@@ -394,14 +418,14 @@ impl Kv {
             };
             // An unused session has no visible effect.
             let (result, _was_tried) = self
-                .apply_once(&KvRequest::Apply(once.into()), until)
+                .apply_once(&mut Batchable::Request(KvRequest::Apply(once.into())), until)
                 .await
                 .map_err(Error::of_read)?;
             match result {
                 KvCommandResult::Opened { at } => Ok(at),
                 // The id is in use. The next session has another one.
                 KvCommandResult::Refused(KvRejection::Forgotten) => {
-                    self.inner.sessions.forget(&in_flight.session);
+                    self.sessions().forget(&in_flight.session);
                     Err(Error::NotDone("the session id belongs to another client".to_owned()))
                 }
                 other => Err(Error::unexpected(&other)),
@@ -413,7 +437,7 @@ impl Kv {
     /// Sends a command to the leader. Returns its result, and whether an earlier attempt may have been applied.
     async fn apply_once(
         &self,
-        request: &dyn Batchable,
+        request: &mut Batchable,
         until: Instant,
     ) -> Result<(KvCommandResult, bool), Error> {
         let before = self.revision_before(Consistency::Linearizable);

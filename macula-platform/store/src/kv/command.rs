@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::sliced;
+
 /// A revision: the position in the log of the command that made a change.
 pub type Revision = u64;
 
@@ -15,6 +17,17 @@ pub const NO_SESSION: u128 = 0;
 /// Earlier name of [`NO_SESSION`].
 #[doc(hidden)]
 pub const NOBODY: u128 = NO_SESSION;
+
+/// Lowest 32 bits in the id of a *brief* session. The ids of all other sessions are odd.
+///
+/// The client of a brief session gives up each command after [`BRIEF_TIMEOUT_MAX`](super::limits::BRIEF_TIMEOUT_MAX), so it
+/// needs no older result. The client leaves the odd serial numbers to the leader, which releases such results with them.
+pub(super) const BRIEF_SESSION_MARK: u32 = 0xb21e_f000;
+
+/// Returns true for the id of a [brief](BRIEF_SESSION_MARK) session.
+pub(super) fn is_brief(session: u128) -> bool {
+    session & u128::from(u32::MAX) == u128::from(BRIEF_SESSION_MARK)
+}
 
 /// Command of a client, with its serial number in a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +124,7 @@ pub struct Txn {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnCondition {
     /// The key.
+    #[serde(deserialize_with = "sliced::deserialize")]
     pub key: Bytes,
     /// Comparison that has to be true.
     pub holds: Compare,
@@ -129,7 +143,7 @@ pub enum Compare {
     /// The key was created at this revision.
     CreatedAt(Revision),
     /// The key has this value.
-    Is(Bytes),
+    Is(#[serde(deserialize_with = "sliced::deserialize")] Bytes),
 }
 
 /// Operation of a transaction.
@@ -137,18 +151,20 @@ pub enum Compare {
 #[serde(rename_all = "snake_case")]
 pub enum TxnOp {
     /// Read a key.
-    Get(Bytes),
+    Get(#[serde(deserialize_with = "sliced::deserialize")] Bytes),
     /// Set the value of a key.
     Put {
         /// The key.
+        #[serde(deserialize_with = "sliced::deserialize")]
         key: Bytes,
         /// The value.
+        #[serde(deserialize_with = "sliced::deserialize")]
         value: Bytes,
         /// Lease of the key, which is deleted when the lease ends.
         lease: Option<LeaseId>,
     },
     /// Delete a key.
-    Delete(Bytes),
+    Delete(#[serde(deserialize_with = "sliced::deserialize")] Bytes),
 }
 
 impl TxnOp {

@@ -44,6 +44,14 @@ impl<'a> CompactPut<'a> {
         Self::fits(key, value).then_some(Self { header, key, value })
     }
 
+    /// Returns the put that a command consists of, if it has no condition and no lease, and [fits](Self::fits).
+    pub(super) fn of(header: SessionHeader, command: &'a Command) -> Option<Self> {
+        let Command::Txn(Txn { conditions, then, otherwise }) = command else { return None };
+        let [TxnOp::Put { key, value, lease: None }] = then.as_slice() else { return None };
+        let is_plain = conditions.is_empty() && otherwise.is_empty();
+        (is_plain && Self::fits(key, value)).then_some(Self { header, key, value })
+    }
+
     pub(super) fn encode(self) -> Bytes {
         let Self { header: SessionHeader { session, opened, serial, done_below }, key, value } =
             self;
@@ -63,7 +71,12 @@ impl<'a> CompactPut<'a> {
     pub(super) fn to_request(self) -> KvSessionRequest {
         let key = Bytes::copy_from_slice(self.key);
         let value = Bytes::copy_from_slice(self.value);
-        let then = vec![TxnOp::Put { key, value, lease: None }];
-        self.header.with(Command::Txn(Txn { then, ..Txn::default() }))
+        self.header.with(put_command(key, value))
     }
+}
+
+/// Returns the transaction of a put without a lease.
+pub(super) fn put_command(key: Bytes, value: Bytes) -> Command {
+    let then = vec![TxnOp::Put { key, value, lease: None }];
+    Command::Txn(Txn { then, ..Txn::default() })
 }

@@ -10,12 +10,10 @@
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 
-use super::command::{
-    Command, Compare, KvSessionRequest, NO_SESSION, SessionHeader, Txn, TxnCondition, TxnOp,
-};
+use super::command::{Command, Compare, NO_SESSION, SessionHeader, Txn, TxnCondition, TxnOp};
 use super::limits::{ALL_LEN_MAX, DIVIDED, OPS_MAX};
 use super::state::State;
-use super::state::log_entry::LoggedCommand;
+use super::state::log_entry::{LoggedCommand, SHARED_COMMAND_LEN_MAX};
 use super::wire::{self, LeaseUse};
 
 /// Position of the head among the commands. Its result is that of the transaction.
@@ -33,10 +31,11 @@ const SIZE_MARGIN: u64 = 32 << 20;
 pub(super) fn divide(
     state: &State,
     growing_len: u64,
-    request: &KvSessionRequest,
+    header: SessionHeader,
+    command: &Command,
     node: NodeId,
 ) -> Option<Vec<Bytes>> {
-    let Command::Txn(txn) = &request.command else { return None };
+    let Command::Txn(txn) = command else { return None };
     if !state.has_space_below(ALL_LEN_MAX - SIZE_MARGIN, growing_len) {
         return None;
     }
@@ -45,11 +44,11 @@ pub(super) fn divide(
         let command = Command::Txn(Txn { conditions, then, ..Txn::default() });
         let mut logged = LoggedCommand::new(header.with(command), node, LeaseUse::Program);
         logged.is_blind = true;
-        wire::write(&logged).ok().filter(|encoded| u16::try_from(encoded.len()).is_ok())
+        wire::write(&logged).ok().filter(|encoded| encoded.len() <= SHARED_COMMAND_LEN_MAX)
     };
     let no_session = SessionHeader { session: NO_SESSION, opened: 0, serial: 0, done_below: 0 };
     let mark = TxnOp::Put { key: DIVIDED.into(), value: Bytes::new(), lease: None };
-    let head = encode(SessionHeader::of(request), txn.conditions.clone(), vec![mark])?;
+    let head = encode(header, txn.conditions.clone(), vec![mark])?;
     let unmark = encode(no_session, Vec::new(), vec![TxnOp::Delete(DIVIDED.into())])?;
 
     // A restore can put any key, so the key is also deleted first.

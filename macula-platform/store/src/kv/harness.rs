@@ -289,5 +289,5 @@ impl World {
 /// Sends a request of a node directly to a service.
 #[cfg(test)]
 pub(super) async fn answered(service: &StoreServer, from: u8, ask: KvRequest) -> KvResponse {
-    service.respond(&macula_core::network::Caller::unrestricted(node(from)), ask).await
+    service.respond(&macula_core::network::Caller::unrestricted(node(from)), &ask).await
 }

@@ -1,5 +1,7 @@
 //! Limits of storage and of requests.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 
@@ -81,6 +83,10 @@ pub const ANSWERS_LEN_MAX: u64 = 64 << 20;
 
 /// Maximum number of stored results of a session that the client has not acknowledged.
 pub const ANSWERS_MAX: usize = 128;
+
+/// Maximum time limit of a command in a [brief](super::command::BRIEF_SESSION_MARK) session. Clients and voters of all
+/// releases must agree on this time.
+pub(super) const BRIEF_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of keys on a page of a range.
 pub const PAGE_MAX: usize = 1_000;

@@ -9,11 +9,13 @@ mod history;
 pub mod lease_timers;
 mod leases;
 pub(crate) mod permissions;
+mod proposer;
 pub(super) mod purge;
 mod quorum;
 pub(super) mod reconfigure;
 mod shares;
 mod volumes;
+mod watches;
 mod writes;
 
 use std::collections::BTreeSet;
@@ -38,27 +40,21 @@ use tokio::task::JoinError;
 
 use super::config::{Config, InvalidStoreConfig};
 use super::limits::{PAGE_MAX, SESSIONS_MAX};
-use super::state::{Events, KvMember, State};
+use super::metrics::KvRequestMetrics;
+use super::state::{KvMember, State};
 use super::validate::{self, event_len, item_len};
 use super::wire::report::RETIRED;
 use super::wire::{
     self, ClusterMemberStatus, Consistency, ForeignVoter, KvErrorResponse, KvRequest, KvResponse,
     LostVoter, VoterReport,
 };
-use super::{StoreSize, metrics};
+use super::{StoreSize, sliced};
 use audit::{AuditedRequest, ChangeReporter, ResignationReader};
 use leases::LeaseManager;
+use proposer::EntryProposer;
 use reconfigure::{ClusterChanger, SNAPSHOT_TIMEOUT};
 use shares::{CapacityInUse, SharedCapacity};
-
-/// Interval at which a waiting watch checks its member's contact to the cluster.
-const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Time after which a watch that wants progress gets a response, if other keys have changed.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Maximum time for which a watch waits.
-const WATCH_MAX: Duration = Duration::from_secs(60);
+use watches::{EventWait, events};
 
 /// Maximum number of nodes with recent requests.
 const NODES_MAX: usize = 10_000;
@@ -93,6 +89,7 @@ pub(super) struct Inner {
     renewal_rates: Mutex<PeerRateLimiter<NodeId>>,
     session_rates: Mutex<PeerRateLimiter<NodeId>>,
     pub(super) leases: LeaseManager,
+    proposer: Arc<EntryProposer>,
     changer: ClusterChanger,
     reporter: ChangeReporter,
     /// Known voters of other clusters.
@@ -103,6 +100,7 @@ pub(super) struct Inner {
     size: OnceLock<StoreSize>,
     volumes: Mutex<volumes::MajorityBounds>,
     started_at: Instant,
+    metrics: KvRequestMetrics,
 }
 
 impl StoreServer {
@@ -120,6 +118,7 @@ impl StoreServer {
         config.check()?;
         Ok(Self(Arc::new(Inner {
             leases: LeaseManager::new(slot.counters().clone()),
+            proposer: EntryProposer::new(),
             changer: ClusterChanger::new(Arc::clone(&call)),
             slot,
             node,
@@ -139,6 +138,7 @@ impl StoreServer {
             size: OnceLock::new(),
             volumes: Mutex::default(),
             started_at: timer::now(),
+            metrics: KvRequestMetrics::default(),
         })))
     }
 
@@ -196,7 +196,7 @@ impl StoreServer {
     }
 
     /// Answers a request of this node itself.
-    pub(super) async fn respond_local(&self, request: KvRequest) -> KvResponse {
+    pub(super) async fn respond_local(&self, request: &KvRequest) -> KvResponse {
         let caller = match self.0.call.own_rights() {
             Some(rights) => Caller::new(self.0.node, rights),
             None => Caller::unrestricted(self.0.node),
@@ -205,9 +205,9 @@ impl StoreServer {
     }
 
     /// Answers a request of this node itself, or of another one.
-    pub(super) async fn respond(&self, caller: &Caller, request: KvRequest) -> KvResponse {
-        match self.0.reporter.change(&request) {
-            Some(change) => self.respond_audited(caller.clone(), request, change).await,
+    pub(super) async fn respond(&self, caller: &Caller, request: &KvRequest) -> KvResponse {
+        match self.0.reporter.change(request) {
+            Some(change) => self.respond_audited(caller.clone(), request.clone(), change).await,
             None => self.respond_counted(caller, request).await,
         }
     }
@@ -221,7 +221,7 @@ impl StoreServer {
     ) -> BoxedFuture<'static, KvResponse> {
         let service = self.clone();
         let task = tokio::spawn(async move {
-            let response = Box::pin(service.respond_counted(&caller, request)).await;
+            let response = Box::pin(service.respond_counted(&caller, &request)).await;
             service.0.reporter.report(caller.node(), change, &response);
             response
         });
@@ -234,19 +234,13 @@ impl StoreServer {
         Box::pin(async move { task.await.unwrap_or_else(ended) })
     }
 
-    async fn respond_counted(&self, caller: &Caller, request: KvRequest) -> KvResponse {
-        let label = metrics::label(&request);
-        let waits = matches!(request, KvRequest::Events { .. });
+    async fn respond_counted(&self, caller: &Caller, request: &KvRequest) -> KvResponse {
         let began = timer::now();
-        let count = batches::count(&request).unwrap_or(1);
         let response =
             self.admit_and_handle(caller, request).await.unwrap_or_else(KvResponse::Declined);
 
-        metrics::count_responses(label, &response, count);
-        if !waits {
-            ::metrics::histogram!(metrics::REQUEST_DURATION, "ask" => label)
-                .record_many(timer::now() - began, count);
-        }
+        let count = batches::count(request).unwrap_or(1);
+        self.0.metrics.record(request, count, &response, timer::now() - began);
         response
     }
 
@@ -254,7 +248,7 @@ impl StoreServer {
     fn respond_boxed<'a>(
         &'a self,
         caller: &'a Caller,
-        request: KvRequest,
+        request: &'a KvRequest,
     ) -> BoxedFuture<'a, KvResponse> {
         Box::pin(self.respond(caller, request))
     }
@@ -262,10 +256,10 @@ impl StoreServer {
     async fn admit_and_handle(
         &self,
         caller: &Caller,
-        mut request: KvRequest,
+        request: &KvRequest,
     ) -> Result<KvResponse, KvErrorResponse> {
         let from = caller.node();
-        let count = batches::count(&request)?;
+        let count = batches::count(request)?;
         let is_renewal = request.is_renewal();
         if from != self.0.node {
             let rates = if is_renewal { &self.0.renewal_rates } else { &self.0.rates };
@@ -278,9 +272,9 @@ impl StoreServer {
 
         let member = self.running_member()?;
 
-        permissions::check_keys(&member, caller, &request)?;
-        if let (Some(Some(requested)), Some(own)) = (request.cluster_mut(), member.group())
-            && *requested != own
+        permissions::check_keys(&member, caller, request)?;
+        if let (Some(requested), Some(own)) = (request.cluster(), member.group())
+            && requested != own
         {
             return Err(KvErrorResponse::OtherGroup(own));
         }
@@ -293,14 +287,12 @@ impl StoreServer {
         // Watches wait for long, so they have a capacity of their own.
         if let KvRequest::Events { prefix, after, max, wait_ms, wants_progress, .. } = request {
             let capacity = self.0.watches.take(from, 1)?;
-            let idle = Duration::from_millis(wait_ms).min(WATCH_MAX);
-            let busy = if wants_progress { idle.min(PROGRESS_INTERVAL) } else { idle };
-            let wait = EventWait { idle, busy };
-            let found = events(&member, &prefix, after, max, wait, &capacity).await;
+            let wait = EventWait::new(*wait_ms, *wants_progress);
+            let found = Box::pin(events(&member, prefix, *after, *max, wait, &capacity)).await;
 
             // The rules may have changed during the wait.
             let votes = || permissions::votes(&member, from);
-            permissions::check_read(caller, PartPath::Prefix(&prefix), &votes)
+            permissions::check_read(caller, PartPath::Prefix(prefix), &votes)
                 .map_err(KvErrorResponse::Forbidden)?;
             return found.map(KvResponse::Events);
         }
@@ -324,41 +316,41 @@ impl StoreServer {
         &self,
         member: &KvMember,
         caller: &Caller,
-        request: KvRequest,
+        request: &KvRequest,
     ) -> Result<KvResponse, KvErrorResponse> {
         match request {
             KvRequest::Apply(apply) => self.apply(member, caller, apply).await,
             KvRequest::Get { key, level, .. } => {
-                read(member, level, |state| read_key(state, &key)).await
+                read(member, *level, |state| read_key(state, key)).await
             }
             KvRequest::Range { from, to, max, is_reverse, level, .. } => {
-                let max = usize::try_from(max).unwrap_or(PAGE_MAX);
+                let max = usize::try_from(*max).unwrap_or(PAGE_MAX);
                 let query = |state: &State| {
-                    if is_reverse {
-                        KvResponse::ReversePage(state.range_rev(&from, to.as_deref(), max))
+                    if *is_reverse {
+                        KvResponse::ReversePage(state.range_rev(from, to.as_deref(), max))
                     } else {
-                        KvResponse::Page(state.range(&from, to.as_ref(), max))
+                        KvResponse::Page(state.range(from, to.as_ref(), max))
                     }
                 };
-                read(member, level, query).await
+                read(member, *level, query).await
             }
             KvRequest::Leases { query, .. } => {
                 let all = read(member, query.level, |state| state.lease_map().clone()).await?;
-                Ok(self.0.leases.page(member, &all, query))
+                Ok(self.0.leases.page(member, &all, *query))
             }
             KvRequest::KeepAlive(lease) => {
-                permissions::check_lease(member, caller, lease).await?;
-                let ttl_ms = Box::pin(self.0.leases.keep_alive(member, lease)).await?;
+                permissions::check_lease(member, caller, *lease).await?;
+                let ttl_ms = Box::pin(self.0.leases.keep_alive(member, *lease)).await?;
                 Ok(KvResponse::Kept { ttl_ms, group: member.group() })
             }
             KvRequest::Writes { commands, .. } => {
                 Box::pin(self.apply_all(member, caller, commands)).await.map(batches::response)
             }
             KvRequest::Reads { keys, level, .. } => {
-                batches::read_all(member, caller, &keys, level).await.map(batches::response)
+                batches::read_all(member, caller, keys, *level).await.map(batches::response)
             }
             KvRequest::Forward { to, request } => {
-                Box::pin(self.forward(member, caller, to, request)).await
+                Box::pin(self.forward(member, caller, *to, request)).await
             }
             KvRequest::Forwarded(forwarded) => {
                 self.respond_forwarded(member, caller, forwarded).await
@@ -366,8 +358,8 @@ impl StoreServer {
             KvRequest::Status => Ok(KvResponse::Status(Box::new(self.status_of(member)))),
             KvRequest::Report => Ok(KvResponse::Report(Box::new(self.report(member)))),
             KvRequest::Change(change) => {
-                permissions::check_change(member, caller, Some(&change))?;
-                Box::pin(self.0.changer.change(member, change, self.report(member))).await
+                permissions::check_change(member, caller, Some(change))?;
+                Box::pin(self.0.changer.change(member, change.clone(), self.report(member))).await
             }
             KvRequest::Snapshot => {
                 permissions::check_change(member, caller, None)?;
@@ -545,63 +537,6 @@ fn read_key(state: &State, key: &[u8]) -> KvResponse {
     KvResponse::Got { item: state.item(key), revision: state.revision() }
 }
 
-/// Time for which a watch waits for an event.
-struct EventWait {
-    /// The wait while no key changes.
-    idle: Duration,
-    /// The wait while only other keys change.
-    busy: Duration,
-}
-
-/// Returns at most `max` events after a revision, and waits for them. Only a member with contact to the
-/// cluster reports that there are none. The wait ends early if another node needs the capacity.
-async fn events(
-    member: &KvMember,
-    prefix: &[u8],
-    after: u64,
-    max: u64,
-    wait: EventWait,
-    capacity: &CapacityInUse<'_>,
-) -> Result<Events, KvErrorResponse> {
-    let max = usize::try_from(max).unwrap_or(PAGE_MAX).clamp(1, PAGE_MAX);
-    let began = timer::now();
-    let mut applied = member.applied();
-    let mut upto = after;
-    loop {
-        applied.borrow_and_update();
-        if !member.is_in_group() || !member.is_healthy() {
-            return Err(KvErrorResponse::NotLeader(member.leader().map(Into::into)));
-        }
-
-        let found = {
-            let state = member.state();
-            // A client may know more than this member has yet.
-            (upto <= state.revision()).then(|| state.events_after(upto, prefix, max))
-        };
-        if let Some(found) = found {
-            let found = found?;
-            if !found.events.is_empty() || found.has_more {
-                return Ok(found);
-            }
-            upto = found.upto;
-        }
-
-        let now = timer::now();
-        let have_other_keys_changed = upto > after;
-        let until = began + if have_other_keys_changed { wait.busy } else { wait.idle };
-        if now >= until || capacity.must_yield() {
-            // A lower revision than the client's tells it that this member is behind.
-            let upto = upto.min(member.state().revision());
-            return Ok(Events { events: Vec::new(), upto, has_more: false });
-        }
-
-        let pause = until.min(now + CONTACT_CHECK_INTERVAL).saturating_duration_since(now);
-        if let Ok(Err(_gone)) = tokio::time::timeout(pause, applied.changed()).await {
-            return Err(KvErrorResponse::Unavailable("the member has stopped".to_owned()));
-        }
-    }
-}
-
 /// Returns the approximate size of a response, in bytes.
 fn len_of(response: &KvResponse) -> usize {
     match response {
@@ -639,7 +574,8 @@ impl RequestHandler for StoreServer {
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let service = self.clone();
         Box::pin(async move {
-            let request: KvRequest = wire::read(&encoded).map_err(failed)?;
+            let request: KvRequest =
+                sliced::within(&encoded, || wire::read(&encoded)).map_err(failed)?;
             drop(encoded);
             if request.is_admin() {
                 // The access rules of this service do not cover membership changes.
@@ -647,7 +583,7 @@ impl RequestHandler for StoreServer {
                 return encode_response(&KvResponse::Declined(KvErrorResponse::incomplete(reason)));
             }
 
-            let response = service.respond(&caller, request).await;
+            let response = service.respond(&caller, &request).await;
             if matches!(response, KvResponse::Kept { .. }) {
                 return encode_response(&response);
             }
@@ -710,7 +646,7 @@ impl RequestHandler for ClusterAdminServer {
             if !request.is_admin() {
                 return Err(failed("this service accepts only membership changes"));
             }
-            encode_response(&service.respond(&caller, request).await)
+            encode_response(&service.respond(&caller, &request).await)
         })
     }
 }

@@ -21,6 +21,7 @@ mod sessions;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+pub(super) mod waiters;
 
 use std::cmp::Ordering;
 
@@ -36,6 +37,7 @@ use items::ItemTable;
 use purges::PurgeProgress;
 use sessions::KvSessionTable;
 pub(super) use sessions::SessionResults;
+use waiters::StateWaiters;
 
 /// Number of events that are compared one by one before a binary search.
 const NEWEST_EVENTS: usize = 4;
@@ -73,6 +75,7 @@ pub struct State {
     leaders: u64,
     sessions: KvSessionTable,
     purges: PurgeProgress,
+    waiters: StateWaiters,
 }
 
 /// Replicated state of a lease. Only the leader's clock determines its end.
@@ -315,7 +318,7 @@ impl State {
         Ok(Events { events: found, upto: self.revision, has_more: false })
     }
 
-    /// Returns the events after a revision. Each watch asks after each entry, so the search begins at the newest events.
+    /// Returns the events after a revision. Most watches are up to date, so the search begins at the newest events.
     fn stored_events_after(&self, revision: Revision) -> impl Iterator<Item = &StoredItem> {
         // No event compares as equal, so the binary search ends behind all events of `revision`.
         let order = |event: &StoredItem| event.revision().cmp(&revision).then(Ordering::Less);

@@ -15,6 +15,7 @@ mod leases;
 mod linear;
 mod live_maps;
 mod maps;
+mod merged_entries;
 mod presence;
 mod purges;
 mod readers;

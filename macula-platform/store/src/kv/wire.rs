@@ -14,7 +14,9 @@ use macula_core::wire::body_len;
 use macula_platform_raft::types::MemberId;
 use serde::{Deserialize, Serialize};
 
-use super::command::{Command, KeyValue, KvRejection, KvSessionRequest, LeaseId, Revision, TxnOp};
+use super::command::{
+    Command, KeyValue, KvRejection, KvSessionRequest, LeaseId, Revision, SessionHeader, TxnOp,
+};
 use super::limits::BATCH_COMMAND_LEN_MAX;
 use super::reserved_keys::RESERVED;
 use super::state::{Events, KeyPage};
@@ -240,6 +242,18 @@ impl Apply {
         &self.command
     }
 
+    pub(super) const fn header(&self) -> SessionHeader {
+        let Self { session, opened, serial, done_below, .. } = *self;
+        SessionHeader { session, opened, serial, done_below }
+    }
+
+    pub(super) const fn set_header(&mut self, header: SessionHeader) {
+        self.session = header.session;
+        self.opened = header.opened;
+        self.serial = header.serial;
+        self.done_below = header.done_below;
+    }
+
     /// Encodes the command as the log has it, if it may be part of a batch.
     pub(super) fn encode_for_batch(&self) -> Option<Bytes> {
         // The length is checked last, because it takes a pass over the command.
@@ -265,17 +279,10 @@ impl From<KvSessionRequest> for Apply {
     }
 }
 
-impl From<Apply> for KvSessionRequest {
-    fn from(apply: Apply) -> Self {
-        let Apply { session, opened, serial, done_below, command, .. } = apply;
-        Self { session, opened, serial, done_below, command }
-    }
-}
-
 impl KvRequest {
-    /// Returns the cluster that the request is for, named by the member that founded it; `None` if the request cannot
-    /// name one. A voter of another cluster rejects the request. A voter of an earlier release ignores the name.
-    pub(super) fn cluster_mut(&mut self) -> Option<&mut Option<MemberId>> {
+    /// Returns the cluster that the request is for, named by the member that founded it. A voter of another cluster
+    /// rejects the request. A voter of an earlier release ignores the name.
+    pub(super) const fn cluster(&self) -> Option<MemberId> {
         match self {
             Self::Apply(Apply { group, .. })
             | Self::Get { group, .. }
@@ -283,7 +290,7 @@ impl KvRequest {
             | Self::Leases { group, .. }
             | Self::Writes { group, .. }
             | Self::Reads { group, .. }
-            | Self::Events { group, .. } => Some(group),
+            | Self::Events { group, .. } => *group,
             Self::KeepAlive(_)
             | Self::Status
             | Self::Report
@@ -292,6 +299,27 @@ impl KvRequest {
             | Self::Purge
             | Self::Forward { .. }
             | Self::Forwarded(_) => None,
+        }
+    }
+
+    /// Names the [cluster](Self::cluster) that the request is for, if the request can name one.
+    pub(super) const fn set_cluster(&mut self, cluster: Option<MemberId>) {
+        match self {
+            Self::Apply(Apply { group, .. })
+            | Self::Get { group, .. }
+            | Self::Range { group, .. }
+            | Self::Leases { group, .. }
+            | Self::Writes { group, .. }
+            | Self::Reads { group, .. }
+            | Self::Events { group, .. } => *group = cluster,
+            Self::KeepAlive(_)
+            | Self::Status
+            | Self::Report
+            | Self::Change(_)
+            | Self::Snapshot
+            | Self::Purge
+            | Self::Forward { .. }
+            | Self::Forwarded(_) => {}
         }
     }
 

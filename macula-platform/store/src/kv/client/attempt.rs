@@ -10,6 +10,7 @@ use macula_platform_raft::types::MemberId;
 
 use super::discovery::StoreClientParts;
 use super::error::Error;
+use crate::kv::server::StoreServer;
 use crate::kv::voters::NO_MEMBER;
 use crate::kv::wire::{self, KvErrorResponse, KvRequest, KvResponse, RawNodeId};
 
@@ -58,31 +59,34 @@ pub(super) enum KvAttemptResult {
 }
 
 impl KvAttempt<'_> {
-    /// Makes the attempt.
+    /// Makes the attempt. At this node's own voter, the caller has to apply the [time limit](Self::local_timeout).
     pub(super) async fn send(self, parts: &StoreClientParts) -> KvAttemptResult {
         let KvAttempt { request, cluster, to, via, timeout, left, .. } = self;
-        let StoreClientParts { node, local, change, call, .. } = parts;
-        // Administration requests always pass the access rules, even on this node.
-        let client = if request.is_admin() { &**change } else { &**call };
-        let receiver = via.unwrap_or(to);
         let forward =
             via.map(|_| KvRequest::Forward { to: to.into(), request: Box::new(request.clone()) });
         let sent = forward.as_ref().unwrap_or(request);
 
-        if let Some(local) = local
-            && receiver == *node
-            && !request.is_admin()
-        {
-            let timeout = left.min(timeout + transfer_time(body_len(sent).unwrap_or(0)));
-            let responding = Box::pin(local.respond_local(sent.clone()));
-            return match tokio::time::timeout(timeout, responding).await {
-                Ok(response) => classify_response(response, cluster),
-                Err(_elapsed) => KvAttemptResult::late(),
-            };
+        if let Some(local) = self.local_server(parts) {
+            return classify_response(Box::pin(local.respond_local(sent)).await, cluster);
         }
 
-        let result = wire::exchange(client, receiver, sent, timeout, left).await;
+        let client = if request.is_admin() { &*parts.change } else { &*parts.call };
+        let result = wire::exchange(client, via.unwrap_or(to), sent, timeout, left).await;
         classify_result(result, request, cluster)
+    }
+
+    /// Returns the time limit of an attempt at this node's own voter; `None` for a call, which has its own.
+    pub(super) fn local_timeout(self, parts: &StoreClientParts) -> Option<Duration> {
+        self.local_server(parts)?;
+        let len = body_len(self.request).unwrap_or(0);
+        Some(self.left.min(self.timeout + transfer_time(len)))
+    }
+
+    /// Returns the service of this node, if that takes the attempt without a call.
+    fn local_server(self, parts: &StoreClientParts) -> Option<&StoreServer> {
+        // Administration requests always pass the access rules, even on this node.
+        let is_local = self.via.unwrap_or(self.to) == parts.node && !self.request.is_admin();
+        parts.local.as_ref().filter(|_| is_local)
     }
 }
 

@@ -4,14 +4,13 @@
 //! requests have ended. A batch has one route, one timer and one attempt. Retries leave alone, so that no batch fails a
 //! request twice.
 
-use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::mem::take;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use macula_core::features::Feature;
 use macula_core::supervision::wake_batch;
 use macula_platform_raft::timer;
@@ -24,9 +23,9 @@ use super::attempt::{KvAttemptResult, classify_response};
 use super::discovery::KvRequestTarget;
 use super::error::Error;
 use super::router::{Answered, KvRoute, VoterRouter};
-use crate::kv::command::KvRejection;
-use crate::kv::compact_put::CompactPut;
-use crate::kv::wire::{self, BATCH_COUNT_MAX, Consistency, KvRequest, KvResponse};
+use crate::kv::command::{KvRejection, SessionHeader};
+use crate::kv::compact_put::{CompactPut, put_command};
+use crate::kv::wire::{self, Apply, BATCH_COUNT_MAX, Consistency, KvRequest, KvResponse};
 
 /// Maximum time for which a batch waits, so that a distant voter costs no second round trip.
 const WAIT_MAX: Duration = Duration::from_millis(2);
@@ -123,35 +122,49 @@ impl BatchQueues {
 }
 
 /// Request that may be part of a batch.
-pub(super) trait Batchable: Sync {
-    /// Returns the key to read or the encoded command; `None` if the request has to leave alone.
-    fn item(&self) -> Option<Bytes>;
-
-    /// Returns the request for an attempt of its own.
-    fn alone(&self) -> Cow<'_, KvRequest>;
+pub(super) enum Batchable {
+    /// Put that [fits](CompactPut::fits) the compact form.
+    Put {
+        header: SessionHeader,
+        key: Bytes,
+        value: Bytes,
+    },
+    Request(KvRequest),
 }
 
-impl Batchable for KvRequest {
-    fn item(&self) -> Option<Bytes> {
+impl Batchable {
+    /// Sets the session and the serial number of a command.
+    pub(super) const fn set_header(&mut self, new: SessionHeader) {
         match self {
-            Self::Get { key, .. } => Some(key.clone()),
-            Self::Apply(apply) => apply.encode_for_batch(),
-            _ => None,
+            Self::Put { header, .. } => *header = new,
+            Self::Request(KvRequest::Apply(apply)) => apply.set_header(new),
+            Self::Request(_) => {}
         }
     }
 
-    fn alone(&self) -> Cow<'_, KvRequest> {
-        Cow::Borrowed(self)
-    }
-}
-
-impl Batchable for CompactPut<'_> {
+    /// Returns the key to read or the encoded command; `None` if the request has to leave alone.
     fn item(&self) -> Option<Bytes> {
-        Some(self.encode())
+        match self {
+            Self::Put { header, key, value } => {
+                Some(CompactPut { header: *header, key, value }.encode())
+            }
+            Self::Request(KvRequest::Get { key, .. }) => Some(key.clone()),
+            Self::Request(KvRequest::Apply(apply)) => apply.encode_for_batch(),
+            Self::Request(_) => None,
+        }
     }
 
-    fn alone(&self) -> Cow<'_, KvRequest> {
-        Cow::Owned(KvRequest::Apply(self.to_request().into()))
+    /// Returns the request for an attempt of its own.
+    fn alone(&mut self) -> &mut KvRequest {
+        match self {
+            Self::Request(request) => request,
+            // All releases know this form. The leader logs a blind put in the compact form if it can.
+            Self::Put { header, key, value } => {
+                let put = header.with(put_command(take(key), take(value)));
+                *self = Self::Request(KvRequest::Apply(Apply::blind(put)));
+                self.alone()
+            }
+        }
     }
 }
 
@@ -159,7 +172,7 @@ impl BatchQueue {
     /// Sends a request as [`VoterRouter::send`] does, with its first attempt in a batch if others are in flight.
     pub(super) async fn send(
         self: &Arc<Self>,
-        request: &dyn Batchable,
+        request: &mut Batchable,
         until: Instant,
         used: Option<MemberId>,
     ) -> Result<Answered, Error> {
@@ -175,19 +188,15 @@ impl BatchQueue {
 
         let router = &self.router;
         let target = KvRequestTarget::of(self.level);
-        // The future of each request is allocated and copied, so the other cases are boxed.
-        let rest: BoxFuture<'_, _> = match first.map(|(batch, result)| (batch.route, result)) {
+        match first.map(|(batch, result)| (batch.route, result)) {
             Some((route, KvAttemptResult::Answered(reply))) => {
-                return Ok(Answered { reply, was_tried: false, cluster: route.cluster });
+                Ok(Answered { reply, was_tried: false, cluster: route.cluster })
             }
-            Some((route, failed)) => Box::pin(async move {
-                router.retry(&request.alone(), target, until, route, failed).await
-            }),
-            None => Box::pin(async move {
-                router.send(&request.alone(), target, until, Duration::ZERO, used).await
-            }),
-        };
-        rest.await
+            Some((route, failed)) => {
+                Box::pin(router.retry(request.alone(), target, until, route, failed)).await
+            }
+            None => router.send(request.alone(), target, until, Duration::ZERO, used).await,
+        }
     }
 
     /// Returns a guard for a request that is sent alone, if no other one is in flight.
@@ -203,7 +212,7 @@ impl BatchQueue {
     /// Adds a request to the next batch, unless it has to leave alone.
     fn enqueue(
         self: &Arc<Self>,
-        request: &dyn Batchable,
+        request: &Batchable,
         until: Instant,
         used: Option<MemberId>,
     ) -> Option<oneshot::Receiver<BatchedAttempt>> {
@@ -289,7 +298,7 @@ impl BatchQueue {
 
     /// Lets all waiting requests leave alone.
     fn release(&self) {
-        let waiting = std::mem::take(&mut self.state.lock().waiting);
+        let waiting = take(&mut self.state.lock().waiting);
         waiting.into_iter().for_each(|request| drop(request.respond.send(None)));
     }
 

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::Kv;
+use super::batches::Batchable;
 use super::error::{Error, expected};
 use super::ttl::put_with_ttl_if;
 use crate::kv::command::{KeyValue, LeaseId, Revision, Txn, TxnOp};
-use crate::kv::compact_put::CompactPut;
 use crate::kv::validate;
 use crate::kv::wire::{Consistency, KvRequest, KvResponse};
 
@@ -125,9 +125,9 @@ async fn read_key(
     level: Consistency,
 ) -> Result<Option<KeyValue>, Error> {
     validate::key(&key)?;
-    let request = KvRequest::Get { key, level, group: None };
+    let mut request = Batchable::Request(KvRequest::Get { key, level, group: None });
     let answered =
-        kv.send_batched(&request, Some(level), kv.until()).await.map_err(Error::of_read)?;
+        kv.send_batched(&mut request, Some(level), kv.until()).await.map_err(Error::of_read)?;
     expected!(answered.reply, KvResponse::Got { item, .. } => item)
 }
 
@@ -138,9 +138,7 @@ async fn write_key(
     lease: KeyLease,
 ) -> Result<Revision, Error> {
     let response = match lease {
-        KeyLease::Granted(None) if CompactPut::fits(&key, &value) => {
-            return kv.put_compact(&key, &value).await;
-        }
+        KeyLease::Granted(None) => return kv.put_blind(key, value).await,
         KeyLease::Ttl(ttl) => Box::pin(put_with_ttl_if(&kv, key, value, ttl, None)).await?.done,
         KeyLease::Granted(lease) => {
             kv.txn(Txn { then: vec![TxnOp::Put { key, value, lease }], ..Txn::default() }).await?

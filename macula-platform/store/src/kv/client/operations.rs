@@ -78,7 +78,7 @@ impl Kv {
             validate::prefix(to)?;
         }
         let request = KvRequest::Range { from, to, max, is_reverse: false, level, group: None };
-        expected!(self.read(&request, level).await?, KvResponse::Page(page) => page)
+        expected!(self.read(request, level).await?, KvResponse::Page(page) => page)
     }
 
     /// Returns the last keys of a [range](Self::range) in descending order, or `None` if the voter's release cannot.
@@ -99,7 +99,7 @@ impl Kv {
         let level = Consistency::Linearizable;
         let request =
             KvRequest::Range { from, to: Some(to), max, is_reverse: true, level, group: None };
-        match self.read(&request, level).await? {
+        match self.read(request, level).await? {
             KvResponse::Page(_) => Ok(None),
             response => expected!(response, KvResponse::ReversePage(page) => Some(page)),
         }
@@ -272,7 +272,7 @@ impl Kv {
         // The TTL counts from the first attempt, though maybe only the last one arrived.
         let requested_at = timer::now();
         let request = KvRequest::KeepAlive(lease);
-        let answered = self.send(&request, KvRequestTarget::Leader, self.until()).await?;
+        let answered = self.send(request, KvRequestTarget::Leader, self.until()).await?;
         let ttl_ms = expected!(answered.reply, KvResponse::Kept { ttl_ms, .. } => ttl_ms)?;
         let ttl = Duration::from_millis(ttl_ms);
         Ok(LeaseGrant { lease, ttl, until: requested_at + ttl })
@@ -309,7 +309,7 @@ impl Kv {
         &self,
         query: LeaseQuery,
     ) -> Result<(Vec<ListedLease>, bool), Error> {
-        let response = self.read(&KvRequest::Leases { query, group: None }, query.level).await?;
+        let response = self.read(KvRequest::Leases { query, group: None }, query.level).await?;
         expected!(response, KvResponse::Leases { leases, has_more } => (leases, has_more))
     }
 

@@ -185,13 +185,13 @@ impl ClusterAdmin {
 
     async fn request(
         &self,
-        request: KvRequest,
+        mut request: KvRequest,
         target: KvRequestTarget,
         until: Instant,
         extra_timeout: Duration,
     ) -> Result<KvResponse, Error> {
         let answered =
-            self.kv.inner.router.send(&request, target, until, extra_timeout, None).await;
+            self.kv.inner.router.send(&mut request, target, until, extra_timeout, None).await;
         answered.map(|answered| answered.reply)
     }
 

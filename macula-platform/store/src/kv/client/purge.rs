@@ -119,9 +119,9 @@ impl Kv {
 
         let extra_timeout = PURGE_GRACE * 2;
         let until = self.until() + extra_timeout;
-        let request = KvRequest::Purge;
+        let mut request = KvRequest::Purge;
         let answered =
-            router.send(&request, KvRequestTarget::Leader, until, extra_timeout, None).await?;
+            router.send(&mut request, KvRequestTarget::Leader, until, extra_timeout, None).await?;
         expected!(answered.reply, KvResponse::Purged(position) => position)
     }
 

@@ -104,7 +104,7 @@ impl VoterRouter {
     }
 
     /// Sends a request until there is a response or the timeout has passed. `extra_timeout` extends the
-    /// usual timeout of one voter. `used` is the cluster that was used before, if any.
+    /// usual timeout of one voter. `used` is the cluster that was used before, if any. Each attempt names its cluster in the request.
     ///
     /// # Errors
     ///
@@ -113,7 +113,7 @@ impl VoterRouter {
     /// and rejections by a voter.
     pub(super) fn send<'a>(
         &'a self,
-        request: &'a KvRequest,
+        request: &'a mut KvRequest,
         target: KvRequestTarget,
         until: Instant,
         extra_timeout: Duration,
@@ -133,7 +133,7 @@ impl VoterRouter {
     /// Continues as [`send`](Self::send) with a request whose first attempt has failed in a batch.
     pub(super) async fn retry(
         &self,
-        request: &KvRequest,
+        request: &mut KvRequest,
         target: KvRequestTarget,
         until: Instant,
         route: KvRoute,
@@ -182,7 +182,7 @@ impl VoterRouter {
 
     async fn exchange(
         &self,
-        request: &KvRequest,
+        request: &mut KvRequest,
         target: KvRequestTarget,
         until: Instant,
         extra_timeout: Duration,
@@ -191,12 +191,11 @@ impl VoterRouter {
         let voters = &self.voters;
         let used = pending.used;
         let is_new_user = pending.is_new_user;
-        let mut request = request.clone();
         loop {
             voters.check_cluster(used, pending.was_tried)?;
             let left = until.saturating_duration_since(timer::now());
             if left.is_zero() {
-                return Err(Box::pin(self.timeout_error(&request, target, pending)).await);
+                return Err(Box::pin(self.timeout_error(request, target, pending)).await);
             }
 
             let timeout = left.min(self.attempt + extra_timeout);
@@ -226,14 +225,12 @@ impl VoterRouter {
             // The search may have changed to another cluster. A new user relies on the earlier one only after an attempt.
             let relied_on = if is_new_user && !pending.was_tried { None } else { used };
             let cluster = voters.check_cluster(relied_on, pending.was_tried)?;
-            if let Some(named) = request.cluster_mut() {
-                *named = cluster;
-            }
+            request.set_cluster(cluster);
 
             let may_forward = target == KvRequestTarget::Leader && request.can_be_forwarded();
             let via = if may_forward { self.forwarder.to(to, voters) } else { None };
             let attempt = KvAttempt {
-                request: &request,
+                request,
                 cluster,
                 to,
                 via,
@@ -399,37 +396,70 @@ impl VoterRouter {
         tokio::time::sleep(Duration::from_micros(wait).min(left)).await;
     }
 
-    /// Makes an attempt. An attempt at the leader ends early when a voter reports another leader, or when there is a
-    /// better route. Only one of all waiting requests searches for these.
+    /// Makes an attempt. Most attempts end within the first wait, and need no other timer.
     async fn attempt_or_reroute(
         &self,
         attempt: KvAttempt<'_>,
         target: KvRequestTarget,
     ) -> KvAttemptResult {
-        let KvAttempt { request, to, via, .. } = attempt;
-        let search = async || {
-            let _guard = self.search_lock.lock().await;
-            tokio::select! {
-                biased;
-                other = self.voters.other_leader(to) => KvAttemptResult::Retry {
-                    reason: "another voter leads".to_owned(),
-                    hint: Some(other),
-                    may_have_run: true,
-                    wait: None,
-                },
-                () = self.forwarder.better_route(to, via, &self.voters), if request.can_be_forwarded() || request.is_batch() => KvAttemptResult::Repeat,
-            }
-        };
+        let first_wait = PROBE_TIMEOUT.min(attempt.timeout);
         let interrupted = async {
-            tokio::time::sleep(PROBE_TIMEOUT).await;
-            Box::pin(search()).await
+            tokio::time::sleep(first_wait).await;
+            Box::pin(self.interruption(attempt, target, first_wait)).await
         };
 
         tokio::select! {
             biased;
             result = attempt.send(&self.voters.parts) => result,
-            result = interrupted, if target == KvRequestTarget::Leader => result,
-            result = async { Box::pin(self.detect_silence(attempt)).await }, if matches!(request, KvRequest::Events { .. }) => result,
+            result = interrupted => result,
+        }
+    }
+
+    /// Completes when an attempt that has already `waited` for some time is to be given up.
+    async fn interruption(
+        &self,
+        attempt: KvAttempt<'_>,
+        target: KvRequestTarget,
+        waited: Duration,
+    ) -> KvAttemptResult {
+        let overdue = async {
+            match attempt.local_timeout(&self.voters.parts) {
+                Some(timeout) => tokio::time::sleep(timeout.saturating_sub(waited)).await,
+                None => std::future::pending().await,
+            }
+        };
+        let probed = async {
+            if waited < PROBE_TIMEOUT {
+                tokio::time::sleep(PROBE_TIMEOUT - waited).await;
+            }
+            match (target, attempt.request) {
+                (KvRequestTarget::Leader, _) => self.reroute(attempt).await,
+                (_, KvRequest::Events { .. }) => self.detect_silence(attempt).await,
+                _ => std::future::pending().await,
+            }
+        };
+
+        tokio::select! {
+            biased;
+            () = overdue => KvAttemptResult::late(),
+            result = probed => result,
+        }
+    }
+
+    /// Completes when a voter reports another leader than that of an attempt, or when there is a better route. Only one of
+    /// all waiting requests searches for these.
+    async fn reroute(&self, KvAttempt { request, to, via, .. }: KvAttempt<'_>) -> KvAttemptResult {
+        let _guard = self.search_lock.lock().await;
+        let has_routes = request.can_be_forwarded() || request.is_batch();
+        tokio::select! {
+            biased;
+            other = self.voters.other_leader(to) => KvAttemptResult::Retry {
+                reason: "another voter leads".to_owned(),
+                hint: Some(other),
+                may_have_run: true,
+                wait: None,
+            },
+            () = self.forwarder.better_route(to, via, &self.voters), if has_routes => KvAttemptResult::Repeat,
         }
     }
 
@@ -445,7 +475,6 @@ impl VoterRouter {
             return std::future::pending().await;
         }
 
-        tokio::time::sleep(PROBE_TIMEOUT).await;
         loop {
             // A node with a voter asks another one only if its own has lost the leader.
             let is_suspect = voters.parts.local.is_some() || !is_first || !voters.is_next(to);

@@ -6,7 +6,7 @@ use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, Semaphore, SemaphorePermit};
 
-use crate::kv::command::SessionHeader;
+use crate::kv::command::{BRIEF_SESSION_MARK, SessionHeader};
 use crate::kv::limits::ANSWERS_MAX;
 
 /// Maximum distance between the commands of a session that are in flight. Voters store more
@@ -14,16 +14,44 @@ use crate::kv::limits::ANSWERS_MAX;
 const WINDOW: u64 = u64::BITS as u64;
 const _: () = assert!(2 * WINDOW <= ANSWERS_MAX as u64, "voters store the results of a window");
 
-/// Maximum size of the values in flight, in KiB. A stored result has the value that a put has replaced, so these values
-/// are part of each snapshot.
+/// Maximum size of the values in flight, in KiB. A stored result counts the value that a put has replaced, so that much
+/// is part of each snapshot.
 const VALUES_KIB_MAX: usize = 4 << 10;
 
 /// The command that opens a session.
 pub(super) const OPENING: u64 = 1;
 
-/// Sessions of a client.
+/// Time for which the client may need the results of a session.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum KvSessionKind {
+    /// The session is [brief](BRIEF_SESSION_MARK), so the leader soon frees its large results.
+    Brief,
+    /// The commands have any time limit.
+    Patient,
+}
+
+impl KvSessionKind {
+    /// Returns the id of a session from a random number. The id is never `NO_SESSION`.
+    fn id(self, random: u128) -> u128 {
+        match self {
+            Self::Brief => random << u32::BITS | u128::from(BRIEF_SESSION_MARK),
+            Self::Patient => random | 1,
+        }
+    }
+
+    /// Returns the distance between the serial numbers that voters see.
+    const fn serial_step(self) -> u64 {
+        match self {
+            Self::Brief => 2,
+            Self::Patient => 1,
+        }
+    }
+}
+
+/// Sessions of a client that have one kind.
 #[derive(Debug)]
 pub(super) struct KvSessionPool {
+    kind: KvSessionKind,
     max: usize,
     list: Mutex<Vec<Arc<KvSessionState>>>,
     freed: Notify,
@@ -70,19 +98,21 @@ impl Drop for InFlightCommand<'_> {
 impl InFlightCommand<'_> {
     /// Returns the header of the command, in a session that was opened at this position.
     pub(super) fn header(&self, opened: u64) -> SessionHeader {
+        let step = self.sessions.kind.serial_step();
         SessionHeader {
             session: self.session.id,
             opened,
-            serial: self.serial,
-            done_below: self.done_below,
+            serial: self.serial * step,
+            done_below: self.done_below * step,
         }
     }
 }
 
 impl KvSessionPool {
     /// Creates a pool of at most `max` sessions.
-    pub(in crate::kv) fn new(max: usize) -> Self {
+    pub(super) fn new(kind: KvSessionKind, max: usize) -> Self {
         Self {
+            kind,
             max,
             list: Mutex::default(),
             freed: Notify::new(),
@@ -90,7 +120,7 @@ impl KvSessionPool {
         }
     }
 
-    /// Begins a command with values of `len` bytes, if there is capacity now. `id` generates the id of a new session.
+    /// Begins a command with values of `len` bytes, if there is capacity now. `id` generates a random number for the id of a new session.
     pub(super) fn try_begin(
         &self,
         len: usize,
@@ -147,7 +177,7 @@ impl KvSessionPool {
         }
         let flight = Flight { next: OPENING + 1, open: 0 };
         list.push(Arc::new(KvSessionState {
-            id: id(),
+            id: self.kind.id(id()),
             opened: OnceCell::new(),
             flight: Mutex::new(flight),
         }));
@@ -197,16 +227,16 @@ impl Flight {
 
 #[cfg(test)]
 mod tests {
-    use super::{KvSessionPool, WINDOW};
+    use super::{KvSessionKind, KvSessionPool, WINDOW};
 
     #[tokio::test]
     async fn long_running_command_blocks_only_its_own_session() {
-        let sessions = KvSessionPool::new(2);
+        let sessions = KvSessionPool::new(KvSessionKind::Patient, 2);
         let ids = parking_lot::Mutex::new(0_u128);
         let id = || {
             let mut ids = ids.lock();
-            *ids += 1;
-            *ids
+            *ids += 2;
+            *ids - 1
         };
         let first = sessions.begin(0, id).await;
         assert_eq!((first.session.id, first.serial, first.done_below), (1, 2, 2));
@@ -215,7 +245,7 @@ mod tests {
             assert_eq!((next.session.id, next.done_below), (1, 2));
         }
         let held: Vec<_> = (0..WINDOW).map(|_| sessions.try_begin(0, id).unwrap()).collect();
-        assert!(held.iter().all(|ticket| ticket.session.id == 2));
+        assert!(held.iter().all(|ticket| ticket.session.id == 3));
         assert!(sessions.try_begin(0, id).is_none());
         // A waiting command begins when another one ends.
         let (waited, ()) = tokio::join!(sessions.begin(0, id), async { drop(first) });
@@ -225,9 +255,9 @@ mod tests {
 
     #[tokio::test]
     async fn session_pool_never_reuses_forgotten_session() {
-        let sessions = KvSessionPool::new(1);
+        let sessions = KvSessionPool::new(KvSessionKind::Patient, 1);
         let first = sessions.begin(0, || 1).await;
         sessions.forget(&first.session);
-        assert_eq!(sessions.begin(0, || 2).await.session.id, 2);
+        assert_eq!(sessions.begin(0, || 3).await.session.id, 3);
     }
 }

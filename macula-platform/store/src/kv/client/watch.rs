@@ -193,7 +193,7 @@ impl Watch {
 
         let config = &self.kv.inner.config;
         // The router fills in `group` for each attempt.
-        let request = KvRequest::Events {
+        let mut request = KvRequest::Events {
             prefix: self.prefix.clone(),
             after: self.requested,
             max: validate::size(config.watch_events_max),
@@ -205,7 +205,8 @@ impl Watch {
         let wait = Duration::from_millis(wait_ms);
         let router = &self.kv.inner.router;
         let until = self.kv.until() + wait;
-        let answered = router.send(&request, KvRequestTarget::Any, until, wait, self.cluster).await;
+        let answered =
+            router.send(&mut request, KvRequestTarget::Any, until, wait, self.cluster).await;
         let answered = answered.map_err(|error| self.on_error(error))?;
 
         self.cluster = self.cluster.or(answered.cluster);

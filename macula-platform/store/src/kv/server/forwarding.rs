@@ -61,10 +61,10 @@ impl StoreServer {
         member: &KvMember,
         caller: &Caller,
         to: RawNodeId,
-        request: Box<KvRequest>,
+        request: &KvRequest,
     ) -> Result<KvResponse, KvErrorResponse> {
-        check_kind(&request)?;
-        permissions::check_keys(member, caller, &request)?;
+        check_kind(request)?;
+        permissions::check_keys(member, caller, request)?;
         let leader = member.leader_in_contact().map(RawNodeId::from);
         let to = match to.node() {
             Ok(node) if leader == Some(to) && node != self.0.node => node,
@@ -73,6 +73,7 @@ impl StoreServer {
 
         let is_renewal = request.is_renewal();
         let may_change_leases = caller.may(permissions::lease_change(member, caller));
+        let request = Box::new(request.clone());
         let forwarded = Forwarded { origin: caller.node().into(), may_change_leases, request };
         let encoded = wire::write(&KvRequest::Forwarded(forwarded))
             .map_err(|error| KvErrorResponse::Unavailable(error.to_string()))?;
@@ -108,9 +109,10 @@ impl StoreServer {
         &self,
         member: &KvMember,
         caller: &Caller,
-        Forwarded { origin, may_change_leases, request }: Forwarded,
+        forwarded: &Forwarded,
     ) -> Result<KvResponse, KvErrorResponse> {
-        check_kind(&request)?;
+        let Forwarded { origin, may_change_leases, ref request } = *forwarded;
+        check_kind(request)?;
         let origin = match origin.node() {
             Ok(origin) if permissions::votes(member, caller.node()) => origin,
             _ => {
@@ -123,6 +125,6 @@ impl StoreServer {
         let has_key_rules = caller.has_part_rules();
         let origin =
             Caller::new(origin, Arc::new(ForwardedRights { may_change_leases, has_key_rules }));
-        Ok(self.respond_boxed(&origin, *request).await)
+        Ok(self.respond_boxed(&origin, request).await)
     }
 }

@@ -271,11 +271,9 @@ impl LeaseManager {
             known: OrdMap::new(),
             revoking: JoinSet::new(),
         };
-        let mut applied = member.applied();
         let mut changes = member.changes();
 
         loop {
-            applied.borrow_and_update();
             drop(changes.borrow_and_update());
             let is_settled = task.follow_leadership().await;
             task.sync_leases().await;
@@ -283,8 +281,11 @@ impl LeaseManager {
 
             let deadline = self.timers.lock().poll_timeout();
             let due = OptionFuture::from(deadline.map(|(at, _)| member.timer().until(at)));
+            // A change of a lease copies the map that `known` shares.
+            let known = task.known.clone();
+            let has_changed = member.state().until(move |state| !state.lease_map().ptr_eq(&known));
             tokio::select! {
-                changed = applied.changed() => if changed.is_err() { return },
+                () = has_changed => {}
                 changed = changes.changed() => if changed.is_err() { return },
                 Some(revoked) = task.revoking.join_next() => {
                     if let Ok(Some(input)) = revoked {

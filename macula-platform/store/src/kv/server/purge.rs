@@ -13,6 +13,7 @@ use macula_platform_raft::{ProposeError, timer};
 use super::leases::APPLY_TIMEOUT;
 use super::{KvMember, StoreServer};
 use crate::kv::command::{Command, Revision, SessionHeader, Txn};
+use crate::kv::limits::BRIEF_TIMEOUT_MAX;
 use crate::kv::state::SessionResults;
 use crate::kv::state::log_entry::LoggedCommand;
 use crate::kv::state::purges::{PlannedPurge, PurgeStep};
@@ -31,14 +32,17 @@ const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Age from which large results are released: the maximum of a client's configured timeout.
 const RESULT_AGE: Duration = Duration::from_secs(600);
 
+/// Age from which the large results of a brief session are released. The margin is for clocks that differ.
+const BRIEF_RESULT_AGE: Duration = BRIEF_TIMEOUT_MAX.saturating_add(Duration::from_secs(5));
+
 /// Size in bytes from which the results of a session are released without a purge.
 const RESULTS_LEN_MIN: u64 = 4 << 10;
 
 /// Maximum number of releases that are proposed together.
 const RELEASE_BATCH_MAX: usize = 64;
 
-/// Minimum interval at which a member looks for a new purge.
-const SCRUB_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay of a scrub, so that purges that follow each other closely share one.
+const SCRUB_DELAY: Duration = Duration::from_millis(250);
 
 /// Delay before a failed scrub is repeated for the first time, and the maximum of that delay.
 const SCRUB_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -53,13 +57,14 @@ impl StoreServer {
         Ok(member.state().purges().position)
     }
 
-    /// Runs the periodic purges, and the scrubs of this member. Ends with the member.
+    /// Runs the periodic purges, and the scrubs of this member. Never ends.
     pub(in crate::kv) async fn run_purges(self, member: KvMember) {
         tokio::select! {
             biased;
             () = Box::pin(scrub_after_purges(&member)) => {}
             () = Box::pin(self.purge_periodically(&member)) => {}
-            () = Box::pin(self.release_large_results(&member)) => {}
+            () = Box::pin(self.release_large_results(&member, RESULT_AGE, |_| true)) => {}
+            () = Box::pin(self.release_large_results(&member, BRIEF_RESULT_AGE, SessionResults::is_brief)) => {}
         }
     }
 
@@ -124,11 +129,18 @@ impl StoreServer {
             .await
     }
 
-    /// Frees the space of the results of clients that have ended or are idle, while the member leads. Never ends.
-    async fn release_large_results(&self, member: &KvMember) {
+    /// Frees the space of the selected results once they have an age, while the member leads. Their clients have ended or
+    /// are idle, because a later command would have acknowledged them. Never ends.
+    async fn release_large_results(
+        &self,
+        member: &KvMember,
+        age: Duration,
+        is_selected: fn(&SessionResults) -> bool,
+    ) {
         loop {
-            let results = member.state().session_results(RESULTS_LEN_MIN);
-            tokio::time::sleep(RESULT_AGE).await;
+            let mut results = member.state().session_results(RESULTS_LEN_MIN);
+            results.retain(is_selected);
+            tokio::time::sleep(age).await;
             if leads(member) {
                 // The next round finds the results that remain after a failure.
                 drop(self.release_results(member, &results).await);
@@ -191,9 +203,8 @@ fn leads(member: &KvMember) -> bool {
     member.leader_in_contact() == Some(member.id())
 }
 
-/// Scrubs the files whenever the state has a later purge than they have. Ends with the member.
+/// Scrubs the files whenever the state has a later purge than they have. Never ends.
 async fn scrub_after_purges(member: &KvMember) {
-    let mut applied = member.applied();
     let mut failures = 0;
     loop {
         let position = member.state().purges().position;
@@ -209,9 +220,8 @@ async fn scrub_after_purges(member: &KvMember) {
             failures = 0;
         }
 
-        if applied.changed().await.is_err() {
-            return;
-        }
-        tokio::time::sleep(SCRUB_CHECK_INTERVAL).await;
+        let purged = member.state().until(move |state| state.purges().position != position);
+        purged.await;
+        tokio::time::sleep(SCRUB_DELAY).await;
     }
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use macula_platform_raft::{ConsensusNode, VolumeLimit, VolumePressure};
+use macula_platform_raft::{ConsensusNode, ReplicatedState as _, VolumeLimit, VolumePressure};
 
 use super::{KvMember, StoreServer};
 use crate::kv::command::{KvRejection, Txn, TxnOp};
@@ -17,11 +17,17 @@ use crate::kv::state::quota::has_reserve;
 use crate::kv::wire::KvErrorResponse;
 use crate::kv::wire::report::report_of;
 
-/// Interval at which the leader asks the other voters while entries arrive.
+/// Minimum interval at which the leader asks the other voters.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Further time for which the leader waits for an entry before it asks.
+/// Further time after which the leader asks, if little was written. Another program may fill the volumes.
 const IDLE_WAIT: Duration = Duration::from_secs(2);
+
+/// Change of the state's size in bytes from which much was written. The reserve of a volume is far larger.
+const WRITTEN_LEN: u64 = 64 << 10;
+
+/// Number of commands from which much was written, even if the state has kept its size.
+const WRITTEN_COUNT: u64 = 1_000;
 
 /// Timeout of a voter's report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -54,11 +60,11 @@ impl StoreServer {
 
     /// Asks the other voters for their limits while the member leads. Never ends.
     pub(super) async fn follow_volumes(&self, member: &KvMember) {
-        let mut applied = member.applied();
         loop {
+            let written = much_written(&member.state());
             tokio::time::sleep(INTERVAL_MIN).await;
             if self.volume_limit(member).pressure == VolumePressure::Normal {
-                drop(tokio::time::timeout(IDLE_WAIT, applied.changed()).await);
+                drop(tokio::time::timeout(IDLE_WAIT, written).await);
             }
 
             let keeps_reserve = member.volume_limit() != VolumeLimit::default();
@@ -78,6 +84,16 @@ impl StoreServer {
             *self.0.volumes.lock() = MajorityBounds::of(voters.len(), limits);
         }
     }
+}
+
+/// Returns a future that is ready once much was written after a state, or the leader or the members have changed.
+fn much_written(before: &State) -> impl Future<Output = ()> + use<> {
+    let len = before.len_hint();
+    let revision = before.revision();
+    before.until(move |state| {
+        state.len_hint().abs_diff(len) >= WRITTEN_LEN
+            || state.revision() >= revision + WRITTEN_COUNT
+    })
 }
 
 /// Returns true if the volumes take any writes that add `len` bytes.

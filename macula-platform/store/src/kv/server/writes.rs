@@ -1,23 +1,25 @@
 //! Commands of clients at the leader: their checks, and their way into the log.
 
-use std::pin::pin;
+use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use macula_core::features::{Feature, FeatureSet, Rollout};
 use macula_core::identity::NodeId;
 use macula_core::network::{Caller, PartPath};
-use macula_core::wire::body_len;
-use macula_platform_raft::{ProposeError, timer, transfer_time};
+use macula_platform_raft::timer;
+use smallvec::{SmallVec, smallvec};
 
-use super::leases::APPLY_TIMEOUT;
+use super::proposer::SharedCommands;
 use super::shares::CapacityInUse;
 use super::{KvMember, StoreServer, permissions, rate_limited, read, volumes};
-use crate::kv::command::{Command, KvRejection, KvSessionRequest, Txn, TxnOp};
+use crate::kv::command::{Command, KvRejection, Txn, TxnOp};
 use crate::kv::compact_put::CompactPut;
 use crate::kv::division::{HEAD_INDEX, divide};
+use crate::kv::hosted_rows;
 use crate::kv::limits::{OPS_MAX, PLACEMENT};
-use crate::kv::state::log_entry::{LoggedCommand, large_entry, shared_entry};
+use crate::kv::state::log_entry::{LoggedCommand, SHARED_COMMAND_LEN_MAX, large_entry};
 use crate::kv::state::quota::WriteLoad;
 use crate::kv::validate::{self, size};
 use crate::kv::wire::{self, Apply, Consistency, KvErrorResponse, KvResponse};
@@ -25,7 +27,7 @@ use crate::kv::wire::{self, Apply, Consistency, KvErrorResponse, KvResponse};
 /// Time without acknowledgements of a majority after which a leader accepts no more commands.
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// First byte of a command with exactly the fields of a [`KvSessionRequest`]: a map of five entries.
+/// First byte of a command with exactly the fields of a [`KvSessionRequest`](crate::kv::command::KvSessionRequest): a map of five entries.
 const SESSION_REQUEST_MARKER: u8 = 0x85;
 
 /// Form of a batch in the log.
@@ -44,7 +46,7 @@ struct WriteAdmission<'a> {
     server: &'a StoreServer,
     member: &'a KvMember,
     caller: &'a Caller,
-    held: Vec<CapacityInUse<'a>>,
+    held: SmallVec<[CapacityInUse<'a>; 2]>,
     /// True if the whole request is reserved as growth of the store, so that no command needs a check of the quota.
     is_within_quota: bool,
 }
@@ -55,53 +57,92 @@ impl StoreServer {
         &self,
         member: &KvMember,
         caller: &Caller,
-        apply: Apply,
+        apply: &Apply,
     ) -> Result<KvResponse, KvErrorResponse> {
+        let command = apply.command();
         if apply.is_blind {
-            validate::blind_command(apply.command())?;
+            validate::blind_command(command)?;
         } else {
-            validate::command(apply.command())?;
+            validate::command(command)?;
         }
         member.may_propose(QUORUM_SILENCE_MAX)?;
 
-        let lease_use = apply.lease_use();
-        let is_blind = apply.is_blind;
-        let request = KvSessionRequest::from(apply);
-        if request.command == Command::Open && caller.node() != self.0.node {
+        if *command == Command::Open && caller.node() != self.0.node {
             self.0
                 .session_rates
                 .lock()
                 .take(timer::now(), caller.node(), 1)
                 .map_err(rate_limited)?;
         }
-        permissions::check_command(member, caller, &request.command).await?;
+        permissions::check_command(member, caller, command).await?;
 
         // A retry needs no further entry. Otherwise a command would never get its response while a commit takes
         // longer than the client's attempt, and retries would add to the load that delays the commits.
-        let stored = member.state().stored_result(&request);
-        if let Some(result) = stored {
+        let stored_result = || member.state().stored_result(apply.header(), command);
+        if let Some(result) = stored_result() {
             return Ok(KvResponse::Applied(result));
         }
 
-        let mut admission =
-            self.admission(member, caller, body_len(&request).map_err(unreadable)?)?;
-        admission.admit(&request.command).await?;
+        // The results of a shared entry have a limit. Clients of release 0.1.0 cannot be told to ask again.
+        match self.admit_and_commit(member, caller, apply).await? {
+            KvResponse::Deferred => stored_result().map(KvResponse::Applied).ok_or_else(|| {
+                let reason = "the result of the command is not stored".to_owned();
+                KvErrorResponse::Unknown { reason, leader: None }
+            }),
+            response => Ok(response),
+        }
+    }
 
-        if is_wide(&request.command)
-            && let Some(commands) = Box::pin(self.divided(member, caller, &request)).await?
+    /// Commits a permitted command in the form that suits it, if it is within the limits.
+    async fn admit_and_commit(
+        &self,
+        member: &KvMember,
+        caller: &Caller,
+        apply: &Apply,
+    ) -> Result<KvResponse, KvErrorResponse> {
+        let command = apply.command();
+        let compact = CompactPut::of(apply.header(), command)
+            .filter(|_| apply.is_blind && self.shares_entries(member));
+        let encoded = match compact {
+            Some(put) => put.encode(),
+            None => encode_for_log(apply, caller.node())?,
+        };
+
+        let mut admission = self.admission(member, caller, encoded.len())?;
+        admission.admit(command).await?;
+
+        let proposer = &self.0.proposer;
+        let (commands, index) = if is_wide(command)
+            && let Some(commands) = Box::pin(self.divided(member, caller, apply)).await?
         {
-            let responses = commit_shared(member, commands).await;
-            return Ok(responses.into_iter().nth(HEAD_INDEX).unwrap_or(KvResponse::Deferred));
+            (SharedCommands::new(&commands), HEAD_INDEX)
+        } else if self.takes_large_entry(member, command, apply.is_blind) {
+            return proposer.commit(member, large_entry(&encoded)).await.map(KvResponse::Applied);
+        } else if compact.is_some() || self.is_merged(member, command, encoded.len()) {
+            (SharedCommands::new(&[&encoded]), 0)
+        } else {
+            // An undivided wide transaction is refused when it is applied. The session then refuses its duplicates too.
+            return proposer.commit(member, encoded).await.map(KvResponse::Applied);
+        };
+        drop(encoded);
+
+        let responses = proposer.commit_shared(member, commands).await;
+        Ok(responses.into_iter().nth(index).unwrap_or(KvResponse::Deferred))
+    }
+
+    /// Returns true if a command of `len` bytes waits for the entry in flight, and shares the next one with other requests.
+    fn is_merged(&self, member: &KvMember, command: &Command, len: usize) -> bool {
+        let Command::Txn(txn) = command else { return false };
+        if len > SHARED_COMMAND_LEN_MAX || self.0.proposer.awaited_entry(member).is_none() {
+            return false;
         }
 
-        // Any other entry of a wide transaction is refused when it is applied. The session then refuses its duplicates too.
-        let is_large = self.takes_large_entry(member, &request.command, is_blind);
-        let mut logged = LoggedCommand::new(request, caller.node(), lease_use);
-        logged.is_blind = is_blind;
-        let encoded = wire::write(&logged).map_err(unreadable)?;
-        drop(logged);
-        let entry = if is_large { large_entry(&encoded) } else { encoded };
-        Ok(commit(member, vec![entry]).await.pop().unwrap_or(KvResponse::Deferred))
+        // The first shared entry ends the way back to release 0.2.0, which single writes of programs leave open.
+        if hosted_rows::is_guarded(txn) {
+            self.may_share_entries(member)
+        } else {
+            self.shares_entries(member)
+        }
     }
 
     /// Returns the commands of a shared entry for a wide transaction, if that is possible.
@@ -109,16 +150,16 @@ impl StoreServer {
         &self,
         member: &KvMember,
         caller: &Caller,
-        request: &KvSessionRequest,
+        apply: &Apply,
     ) -> Result<Option<Vec<Bytes>>, KvErrorResponse> {
-        if self.batch_form(member, HEAD_INDEX + 1) != BatchForm::Shared {
+        if !self.may_share_entries(member) {
             return Ok(None);
         }
 
         // A new leader may not have applied the last writes of these rows yet. A read waits for them.
         read(member, Consistency::Lease, |_| ()).await?;
         let growing_len = size(self.0.growing_len.used());
-        Ok(divide(&member.state(), growing_len, request, caller.node()))
+        Ok(divide(&member.state(), growing_len, apply.header(), apply.command(), caller.node()))
     }
 
     /// Returns true if a command gets a [`large_entry`]. Earlier releases cannot read a log with such an entry, so
@@ -148,7 +189,7 @@ impl StoreServer {
         &self,
         member: &KvMember,
         caller: &Caller,
-        commands: Vec<Bytes>,
+        commands: &[Bytes],
     ) -> Result<Vec<KvResponse>, KvErrorResponse> {
         member.may_propose(QUORUM_SILENCE_MAX)?;
         let mut admission =
@@ -169,11 +210,19 @@ impl StoreServer {
             });
         }
 
-        let is_shared = form == BatchForm::Shared && !logged.is_empty();
-        let committed = if is_shared {
-            commit_shared(member, logged).await
+        let proposer = &self.0.proposer;
+        let committed = if form == BatchForm::Shared && !logged.is_empty() {
+            let commands = SharedCommands::new(&logged);
+            drop(logged);
+            proposer.commit_shared(member, commands).await
         } else {
-            commit(member, logged).await
+            let commit =
+                |command: Cow<'_, [u8]>| proposer.commit(member, command.into_owned().into());
+            let commits = Vec::from_iter(logged.into_iter().map(commit));
+            let response = |result: Result<_, _>| {
+                result.map_or_else(KvResponse::Declined, KvResponse::Applied)
+            };
+            join_all(commits).await.into_iter().map(response).collect()
         };
 
         // The results have the order of the logged commands, so they fill the gaps one by one.
@@ -208,15 +257,27 @@ impl StoreServer {
         feature.rollout(call.features_of(self.0.node).unwrap_or_default(), announced)
     }
 
+    /// Returns true if the log has shared entries, and may get further ones.
+    fn shares_entries(&self, member: &KvMember) -> bool {
+        let has_begun = member.state().has_shared_entries();
+        has_begun && self.rollout(member, Feature::KvSharedEntries) == Rollout::Active
+    }
+
+    /// Returns true if the log may get a shared entry, even if that is its first.
+    fn may_share_entries(&self, member: &KvMember) -> bool {
+        // Earlier releases cannot follow a log with a shared entry. So the first one waits until the members are settled.
+        let has_begun = member.state().has_shared_entries();
+        (has_begun || !member.members().is_changing)
+            && self.rollout(member, Feature::KvSharedEntries) == Rollout::Active
+    }
+
     /// Returns the form in which all members can apply a batch of `count` commands.
     fn batch_form(&self, member: &KvMember, count: usize) -> BatchForm {
-        let has_begun = member.state().has_shared_entries();
-        let all_have = |feature| self.rollout(member, feature) == Rollout::Active;
-        // Earlier releases cannot follow a log with a shared entry. So the first one waits until the members are settled.
-        let may_begin = || count > 1 && !member.members().is_changing;
-        if (has_begun || may_begin()) && all_have(Feature::KvSharedEntries) {
+        let is_shared =
+            if count > 1 { self.may_share_entries(member) } else { self.shares_entries(member) };
+        if is_shared {
             BatchForm::Shared
-        } else if all_have(Feature::KvBatches) {
+        } else if self.rollout(member, Feature::KvBatches) == Rollout::Active {
             BatchForm::Separate
         } else {
             BatchForm::Reencoded
@@ -241,7 +302,7 @@ impl StoreServer {
         let len = size(growing.used());
         let is_within_quota =
             state.is_far_from_quota(self.quota(), len) && volumes::has_space(limit, &state, len);
-        let held = if is_within_quota { vec![capacity, growth] } else { vec![capacity] };
+        let held = if is_within_quota { smallvec![capacity, growth] } else { smallvec![capacity] };
         Ok(WriteAdmission { server: self, member, caller, held, is_within_quota })
     }
 
@@ -283,20 +344,20 @@ impl StoreServer {
 
 impl WriteAdmission<'_> {
     /// Checks a command of a batch, and returns its encoding for the log; `None` if the command has to be sent alone.
-    async fn admit_encoded(
+    async fn admit_encoded<'c>(
         &mut self,
-        encoded: Bytes,
+        encoded: &'c Bytes,
         form: BatchForm,
-    ) -> Result<Option<Bytes>, KvErrorResponse> {
+    ) -> Result<Option<Cow<'c, [u8]>>, KvErrorResponse> {
         let Self { member, caller, .. } = *self;
-        let request = match CompactPut::decode(&encoded) {
+        let request = match CompactPut::decode(encoded) {
             Some(put) if form == BatchForm::Shared && self.is_within_quota => {
                 // Such a put is valid, and has neither a lease nor a reserved key.
                 caller.check_path(PartPath::One(put.key)).map_err(KvErrorResponse::Forbidden)?;
-                return Ok(Some(encoded));
+                return Ok(Some(Cow::Borrowed(encoded)));
             }
             Some(put) => put.to_request(),
-            None => wire::read(&encoded).map_err(unreadable)?,
+            None => wire::read(encoded).map_err(unreadable)?,
         };
 
         if !wire::fits_batch(&request.command, encoded.len()) {
@@ -310,7 +371,10 @@ impl WriteAdmission<'_> {
         // The client's bytes are logged only if they have no further field, which voters might read as the leader's.
         let is_entry =
             form != BatchForm::Reencoded && encoded.first() == Some(&SESSION_REQUEST_MARKER);
-        Ok(Some(if is_entry { encoded } else { wire::write(&request).map_err(unreadable)? }))
+        if is_entry {
+            return Ok(Some(Cow::Borrowed(encoded)));
+        }
+        Ok(Some(Cow::Owned(wire::write(&request).map_err(unreadable)?.into())))
     }
 
     /// Checks a permitted command against the state and the limits.
@@ -339,53 +403,12 @@ const fn is_wide(command: &Command) -> bool {
     matches!(command, Command::Txn(txn) if txn.then.len() > OPS_MAX)
 }
 
-/// Proposes commands as one entry, and waits for their responses.
-async fn commit_shared(member: &KvMember, commands: Vec<Bytes>) -> Vec<KvResponse> {
-    let count = commands.len();
-    let entry = shared_entry(&commands);
-    drop(commands);
-    match commit(member, vec![entry]).await.pop() {
-        Some(KvResponse::Applied(responses)) => wire::read(&responses).unwrap_or_default(),
-        failure => vec![failure.unwrap_or(KvResponse::Deferred); count],
-    }
-}
-
-/// Proposes entries, and waits for their results.
-async fn commit(member: &KvMember, entries: Vec<Bytes>) -> Vec<KvResponse> {
-    let timeout = APPLY_TIMEOUT + transfer_time(entries.iter().map(Bytes::len).sum());
-    let mut proposals = Vec::with_capacity(entries.len());
-    for entry in entries {
-        proposals.push(member.submit(entry).await);
-    }
-
-    // After a full disk, the commands are applied once it has space, unless the member ends before.
-    let mut given_up = pin!(tokio::time::timeout(timeout, member.disk_filled()));
-    let unknown =
-        |reason, leader| KvResponse::Declined(KvErrorResponse::Unknown { reason, leader });
-    let mut responses = Vec::with_capacity(proposals.len());
-    let mut failure = None;
-    for proposal in proposals {
-        responses.push(match &failure {
-            // `given_up` has completed, and must not be polled again.
-            Some(failure) => KvResponse::clone(failure),
-            None => tokio::select! {
-                biased;
-                applied = proposal.applied() => match applied {
-                    Ok((_, result)) => KvResponse::Applied(result),
-                    // The command was proposed, and only the next leader knows its result.
-                    Err(ProposeError::NotLeader { leader }) => {
-                        unknown("the leader was deposed".to_owned(), leader.map(Into::into))
-                    }
-                    Err(error) => unknown(error.to_string(), None),
-                },
-                reason = &mut given_up => {
-                    let reason = reason.unwrap_or_else(|_elapsed| "the command was not committed in time".to_owned());
-                    failure.insert(unknown(reason, None)).clone()
-                }
-            },
-        });
-    }
-    responses
+/// Encodes the command of a node as the log has it.
+fn encode_for_log(apply: &Apply, node: NodeId) -> Result<Bytes, KvRejection> {
+    let mut logged =
+        LoggedCommand::with_header(apply.header(), apply.command(), node, apply.lease_use());
+    logged.is_blind = apply.is_blind;
+    wire::write(&logged).map_err(unreadable)
 }
 
 fn unreadable(error: impl ToString) -> KvRejection {

@@ -22,6 +22,7 @@ use crate::kv::limits::{
     ALL_LEN_MAX, CLAIMS, EVENTS_LEN_MAX, EVENTS_MAX, FOUND_LEN_MAX, HOST_LEASE_KEYS_MAX,
     LEASE_KEYS_MAX, LEASES_MAX, PAGE_LEN_MAX, PLACEMENT, TXN_LEN_MAX,
 };
+use crate::kv::sliced;
 use crate::kv::validate::{self, size};
 use crate::kv::wire::{KvResponse, RawNodeId};
 
@@ -37,40 +38,19 @@ type OnResult<'a> = &'a mut dyn FnMut(&StoredResult);
 impl ReplicatedState for State {
     /// Returns an encoded result. For a shared entry, that is a list of responses with at most the size of a page.
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
-        let Some(commands) = shared_commands(entry) else {
-            let mut encoded = Bytes::new();
-            self.apply_single(index, entry, &mut |result| encoded = result.encode());
-            return encoded;
-        };
-
-        let mut responses = Vec::with_capacity(commands.len());
-        let mut left = PAGE_LEN_MAX;
-        for command in commands {
-            let is_compact = CompactPut::decode(command).is_some();
-            self.apply_shared(index, command, &mut |result| {
-                responses.push(match result {
-                    StoredResult::Txn(TxnOutcome::Done { revision, .. }, _) if is_compact => {
-                        KvResponse::Put(*revision)
-                    }
-                    // The client sends this command again alone, and gets the stored result.
-                    _ if result.len() > left => KvResponse::Deferred,
-                    _ => {
-                        left -= result.len();
-                        KvResponse::Applied(result.encode())
-                    }
-                });
-            });
-        }
-        encode(&responses)
+        let result = sliced::within(entry, || self.apply_answered(index, entry));
+        self.wake_waiters();
+        result
     }
 
     fn apply_unanswered(&mut self, index: u64, entry: &Bytes) {
-        match shared_commands(entry) {
+        sliced::within(entry, || match shared_commands(entry) {
             Some(commands) => {
-                commands.iter().for_each(|command| self.apply_shared(index, command, &mut |_| {}));
+                commands.for_each(|command| self.apply_shared(index, command, &mut |_| {}));
             }
             None => self.apply_single(index, entry, &mut |_| {}),
-        }
+        });
+        self.wake_waiters();
     }
 
     fn index_offset(&self) -> u64 {
@@ -82,6 +62,7 @@ impl ReplicatedState for State {
         // Each leader begins with an empty entry. Membership changes are counted too, which is
         // harmless: leases then last longer.
         self.leaders += 1;
+        self.wake_all_waiters();
     }
 
     fn begin(&mut self, at: Beginning) {
@@ -138,6 +119,37 @@ impl ReplicatedState for State {
 }
 
 impl State {
+    /// Applies an entry, and encodes its result.
+    fn apply_answered(&mut self, index: u64, entry: &[u8]) -> Bytes {
+        let Some(commands) = shared_commands(entry) else {
+            let mut encoded = Bytes::new();
+            self.apply_single(index, entry, &mut |result| encoded = result.encode());
+            return encoded;
+        };
+
+        let mut responses = Vec::with_capacity(commands.clone().count());
+        let mut left = PAGE_LEN_MAX;
+        for command in commands {
+            let is_compact = CompactPut::decode(command).is_some();
+            self.apply_shared(index, command, &mut |result| {
+                responses.push(match result {
+                    StoredResult::Txn(TxnOutcome::Done { revision, .. }, _) if is_compact => {
+                        KvResponse::Put(*revision)
+                    }
+                    // The response has none of the values that count for the length.
+                    StoredResult::Blind { .. } => KvResponse::Applied(result.encode()),
+                    // The client sends this command again alone, and gets the stored result.
+                    _ if result.len() > left => KvResponse::Deferred,
+                    _ => {
+                        left -= result.len();
+                        KvResponse::Applied(result.encode())
+                    }
+                });
+            });
+        }
+        encode(&responses)
+    }
+
     /// Applies the command of an entry that has only one.
     fn apply_single(&mut self, index: u64, command: &[u8], on_result: OnResult<'_>) {
         self.index = index + self.offset;
@@ -188,9 +200,12 @@ impl State {
     }
 
     /// Returns the result of a command that was applied before, if it is still stored.
-    pub(in crate::kv) fn stored_result(&self, request: &KvSessionRequest) -> Option<Bytes> {
-        let opens = request.command == Command::Open;
-        match self.sessions.check_duplicate(SessionHeader::of(request), opens) {
+    pub(in crate::kv) fn stored_result(
+        &self,
+        header: SessionHeader,
+        command: &Command,
+    ) -> Option<Bytes> {
+        match self.sessions.check_duplicate(header, *command == Command::Open) {
             DuplicateCheck::Applied(result) => Some(result.encode()),
             DuplicateCheck::Fresh | DuplicateCheck::Forgotten => None,
         }

@@ -1,38 +1,54 @@
 //! Commands in the Raft log.
 
+use std::borrow::Borrow;
+
 use bytes::{BufMut as _, Bytes};
 use macula_core::identity::NodeId;
 use macula_platform_raft::types;
 use serde::{Deserialize, Serialize};
 
 use super::purges::PurgeStep;
-use crate::kv::command::{Command, KvSessionRequest};
+use crate::kv::command::{Command, KvSessionRequest, SessionHeader};
 use crate::kv::wire::{LeaseUse, RawNodeId};
 
 /// Size of the big-endian length before each command of a shared entry, in bytes.
 const LENGTH_LEN: usize = 2;
 
-/// Returns one entry for the encoded commands of a batch. Needs the feature `kv-shared-entries` on all members.
-pub(in crate::kv) fn shared_entry(commands: &[Bytes]) -> Bytes {
-    let len: usize = commands.iter().map(|command| LENGTH_LEN + command.len()).sum();
+/// Maximum size of a command in a shared entry, in bytes.
+pub(in crate::kv) const SHARED_COMMAND_LEN_MAX: usize = u16::MAX as usize;
+
+/// Returns one entry for several encoded commands. Needs the feature `kv-shared-entries` on all members.
+pub(in crate::kv) fn shared_entry(commands: &[impl AsRef<[u8]>]) -> Bytes {
+    let commands = commands.iter().map(AsRef::as_ref);
+    let len: usize = commands.clone().map(|command| LENGTH_LEN + command.len()).sum();
     let mut entry = Vec::with_capacity(types::Command::EXTENDED.len() + len);
     entry.put_slice(types::Command::EXTENDED);
     for command in commands {
+        debug_assert!(command.len() <= SHARED_COMMAND_LEN_MAX, "the length has only 16 bits");
         entry.put_uint(command.len() as u64, LENGTH_LEN);
         entry.put_slice(command);
     }
     entry.into()
 }
 
+/// Returns one shared entry with the commands of several ones, in their order.
+pub(in crate::kv) fn merged_entry<'a>(entries: impl Iterator<Item = &'a Bytes>) -> Bytes {
+    let prefix = types::Command::EXTENDED;
+    let commands = entries.filter_map(|entry| entry.strip_prefix(prefix));
+    Vec::from_iter(std::iter::once(prefix).chain(commands)).concat().into()
+}
+
 /// Returns the commands of a shared entry; `None` for any other entry.
-pub(super) fn shared_commands(entry: &[u8]) -> Option<Vec<&[u8]>> {
+pub(super) fn shared_commands(entry: &[u8]) -> Option<impl Iterator<Item = &[u8]> + Clone> {
     let mut rest = entry.strip_prefix(types::Command::EXTENDED)?;
-    let mut commands = Vec::new();
-    while let Some((len, after)) = rest.split_first_chunk() {
+    let commands = std::iter::from_fn(move || {
+        let (len, after) = rest.split_first_chunk()?;
         rest = after;
-        commands.push(rest.split_off(..usize::from(u16::from_be_bytes(*len)))?);
-    }
-    Some(commands)
+        Some(rest.split_off(..usize::from(u16::from_be_bytes(*len))))
+    });
+
+    let is_complete = commands.clone().all(|command| command.is_some());
+    is_complete.then(|| commands.flatten())
 }
 
 /// Returns the entry for an encoded transaction whose result has no earlier values. So those have no limit, and a lease takes
@@ -51,12 +67,12 @@ pub(super) fn large_command(entry: &[u8]) -> Option<&[u8]> {
 /// Early builds of 0.1.0 write entries without the node, and ignore it when they read them. So the node must
 /// not have any effect on the result of a command: voters of both releases apply the same entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::kv) struct LoggedCommand {
+pub(in crate::kv) struct LoggedCommand<C = Command> {
     session: u128,
     opened: u64,
     serial: u64,
     done_below: u64,
-    command: Command,
+    command: C,
     /// Set only for commands whose effect has an owner.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     node: Option<RawNodeId>,
@@ -77,8 +93,19 @@ pub(in crate::kv) struct LoggedCommand {
 
 impl LoggedCommand {
     pub(in crate::kv) fn new(request: KvSessionRequest, node: NodeId, lease: LeaseUse) -> Self {
-        let KvSessionRequest { session, opened, serial, done_below, command } = request;
-        let node = matches!(command, Command::Grant { .. }).then(|| node.into());
+        Self::with_header(SessionHeader::of(&request), request.command, node, lease)
+    }
+}
+
+impl<C: Borrow<Command>> LoggedCommand<C> {
+    pub(in crate::kv) fn with_header(
+        header: SessionHeader,
+        command: C,
+        node: NodeId,
+        lease: LeaseUse,
+    ) -> Self {
+        let SessionHeader { session, opened, serial, done_below } = header;
+        let node = matches!(command.borrow(), Command::Grant { .. }).then(|| node.into());
         let is_for_key = lease == LeaseUse::Key;
         let is_private = lease == LeaseUse::Subsystem;
         Self {

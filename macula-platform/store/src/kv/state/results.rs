@@ -1,7 +1,7 @@
 //! Results of commands. That of a transaction is encoded only when a client or a snapshot needs it.
 
 use bytes::Bytes;
-use macula_core::wire::{self, body_len};
+use macula_core::wire::{self, body_len, decode};
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::item::StoredItem;
@@ -126,8 +126,18 @@ impl PartialEq for StoredResult {
 }
 
 impl From<Bytes> for StoredResult {
+    /// Restores a result of a snapshot. The zeros that fill a blind result are not kept.
     fn from(encoded: Bytes) -> Self {
-        Self::Encoded(encoded)
+        // Each stored value has a version from 1 on.
+        let is_padding = |item: &KeyValue| item.version == 0;
+        match decode(&encoded) {
+            Ok(KvCommandResult::Done { held, found, revision })
+                if found.iter().flatten().any(is_padding) =>
+            {
+                Self::Blind { held, revision, len: encoded.len() }
+            }
+            _ => Self::Encoded(encoded),
+        }
     }
 }
 

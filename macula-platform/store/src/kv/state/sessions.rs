@@ -10,11 +10,11 @@ use imbl::OrdMap;
 use macula_core::wire::decode;
 use serde::{Deserialize, Serialize};
 
-use super::super::command::{KvCommandResult, KvRejection, NO_SESSION, SessionHeader};
+use super::super::command::{KvCommandResult, KvRejection, NO_SESSION, SessionHeader, is_brief};
 use super::super::limits::{ANSWERS_LEN_MAX, ANSWERS_MAX, SESSIONS_MAX};
 use super::results::StoredResult;
 
-/// Serial number of the first release in a session. No client reaches it.
+/// Serial number of the first release in a session that is not brief. No client reaches it.
 const RELEASE_SERIAL: u64 = 1 << 63;
 
 /// Maximum number of releases that a session outlasts. Their own results stay, and the client needs half of the limit.
@@ -26,6 +26,13 @@ pub(in crate::kv) struct SessionResults {
     session: u128,
     opened: u64,
     last_serial: u64,
+}
+
+impl SessionResults {
+    /// Returns true for the results of a [brief](crate::kv::command::BRIEF_SESSION_MARK) session.
+    pub(in crate::kv) fn is_brief(&self) -> bool {
+        is_brief(self.session)
+    }
 }
 
 /// Stored sessions.
@@ -148,11 +155,17 @@ impl KvSessionTable {
         let (last_with_data, _) =
             stored.results.range(..=last_serial).rfind(|(_, result)| has_data(result))?;
 
+        // The client's next command acknowledges such a release, so a brief session outlasts any number of them.
+        let next = last_with_data + 1;
+        if is_brief(session) && !stored.results.contains_key(&next) {
+            return Some(SessionHeader { session, opened, serial: next, done_below: next });
+        }
+
         let (highest, _) = stored.results.last_key_value()?;
         let serial = highest.checked_add(1)?.max(RELEASE_SERIAL);
         // An acknowledgement of all serial numbers ends the session, and the client opens another one.
         let ends_session = serial - RELEASE_SERIAL >= RELEASES_MAX;
-        let done_below = if ends_session { serial } else { last_with_data + 1 };
+        let done_below = if ends_session { serial } else { next };
         Some(SessionHeader { session, opened, serial, done_below })
     }
 
@@ -196,7 +209,7 @@ impl ReplicatedSession {
         let results = self
             .results
             .iter()
-            .map(|(serial, result)| (*serial, result.encode_for_snapshot().into()));
+            .map(|(serial, result)| (*serial, StoredResult::Encoded(result.encode_for_snapshot())));
         Self { results: results.collect(), ..*self }
     }
 

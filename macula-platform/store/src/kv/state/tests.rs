@@ -34,6 +34,10 @@ fn apply(state: &mut State, command: Command) -> KvCommandResult {
     decode(&state.apply(state.index + 1, &encode(&request(command)))).unwrap()
 }
 
+fn stored_result(state: &State, request: &KvSessionRequest) -> Option<Bytes> {
+    state.stored_result(SessionHeader::of(request), &request.command)
+}
+
 fn run(state: &mut State, then: Vec<TxnOp>) -> Result<(), KvRejection> {
     match apply(state, Command::Txn(Txn { then, ..Txn::default() })) {
         KvCommandResult::Refused(rejection) => Err(rejection),
@@ -254,11 +258,11 @@ fn session_stores_limited_number_of_unacknowledged_results() {
     let grant = |serial| KvSessionRequest { session: 7, opened: 1, serial, ..request(GRANT) };
     let opened = state.apply(1, &encode(&open));
     for serial in 2..=size(ANSWERS_MAX) + 1 {
-        assert_eq!(state.stored_result(&open), Some(opened.clone()));
+        assert_eq!(stored_result(&state, &open), Some(opened.clone()));
         state.apply(serial, &encode(&grant(serial)));
     }
-    assert_eq!(state.stored_result(&open), None);
-    assert_eq!(state.stored_result(&grant(2)), Some(encode(&KvCommandResult::Granted(2))));
+    assert_eq!(stored_result(&state, &open), None);
+    assert_eq!(stored_result(&state, &grant(2)), Some(encode(&KvCommandResult::Granted(2))));
 }
 
 #[test]

@@ -11,7 +11,8 @@ use macula_platform_storage::harness::node;
 
 use super::scripted::single;
 use crate::kv::command::{
-    Command, Compare, KvCommandResult, KvRejection, KvSessionRequest, Txn, TxnCondition, TxnOp,
+    Command, Compare, KvCommandResult, KvRejection, KvSessionRequest, SessionHeader, Txn,
+    TxnCondition, TxnOp,
 };
 use crate::kv::division::divide;
 use crate::kv::limits::{
@@ -54,7 +55,7 @@ fn blind_result_has_no_values_and_counts_as_at_earlier_releases() {
 
         let blind = entry(3, Command::Txn(delete(1)), true);
         let done = KvCommandResult::Done { held: true, found: Vec::new(), revision: 3 };
-        assert_eq!(decode(&new.apply(3, &blind)), Ok(done));
+        assert_eq!(decode(&new.apply(3, &blind)), Ok(done.clone()));
         // Earlier releases skip the field that they do not know.
         old.apply(3, &encode(&decode::<KvSessionRequest>(&blind).unwrap()).unwrap());
 
@@ -62,7 +63,7 @@ fn blind_result_has_no_values_and_counts_as_at_earlier_releases() {
         assert_eq!(restored, new);
         assert_eq!(restored.len_hint(), old.len_hint(), "value of {len} bytes");
         let retried: KvCommandResult = decode(&restored.apply(4, &blind)).unwrap();
-        assert!(matches!(retried, KvCommandResult::Done { held: true, revision: 3, .. }));
+        assert_eq!(retried, done, "the restored state keeps the zeros of its snapshot");
     }
 }
 
@@ -78,6 +79,19 @@ async fn blind_deletion_leaves_no_value_in_its_session() {
     let snapshot: Vec<u8> = member.state().chunks().flatten().collect();
     let copies = snapshot.windows(6).filter(|bytes| *bytes == b"secret").count();
     assert_eq!(copies, 1, "only the history may have the value");
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_leaves_no_replaced_value_in_its_session() {
+    for len in [1, 900_000] {
+        let (world, kv) = single().await;
+        kv.put("key", "secret").await.unwrap();
+        kv.put("key", vec![1; len]).await.unwrap();
+
+        let snapshot: Vec<u8> = world.group.members[&1].state().chunks().flatten().collect();
+        let copies = snapshot.windows(6).filter(|bytes| *bytes == b"secret").count();
+        assert_eq!(copies, 1, "only the history may have the value");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -142,8 +156,8 @@ fn wide(count: usize) -> Txn {
 }
 
 fn divided_entry(state: &State, serial: u64, txn: Txn) -> Bytes {
-    let request = decode(&entry(serial, Command::Txn(txn), true)).unwrap();
-    shared_entry(&divide(state, 0, &request, node(1)).unwrap())
+    let header = SessionHeader { session: 7, opened: 1, serial, done_below: serial };
+    shared_entry(&divide(state, 0, header, &Command::Txn(txn), node(1)).unwrap())
 }
 
 #[test]

@@ -10,7 +10,7 @@ use macula_platform_storage::harness::node;
 
 use crate::kv::command::{Command, KvCommandResult, KvRejection, SessionHeader, Txn, TxnOp};
 use crate::kv::harness::World;
-use crate::kv::limits::ANSWERS_MAX;
+use crate::kv::limits::{ANSWERS_MAX, BRIEF_TIMEOUT_MAX};
 use crate::kv::state::State;
 use crate::kv::wire::{self, KvRequest, KvResponse, VoterReport};
 use crate::kv::{Error, Kv, PurgeOutcome, StoreSize, Watch};
@@ -105,7 +105,7 @@ async fn purge_ends_after_power_failures_during_its_writes() {
     for writes in (0..).step_by(5) {
         let mut world = World::of(1, raft::Config::default()).await;
         let kv = delete_secret(&mut world).await;
-        let response = world.services[&1].respond_local(KvRequest::Purge).await;
+        let response = world.services[&1].respond_local(&KvRequest::Purge).await;
         assert!(matches!(response, KvResponse::Purged(_)), "{response:?}");
 
         let disk = world.group.disks[&1].clone();
@@ -145,9 +145,9 @@ async fn periodic_purge_outlasts_restarts_and_leaves_idle_voter_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_result_of_ended_client_is_freed_without_further_write() {
+async fn large_result_of_patient_client_is_freed_without_further_write() {
     let mut world = World::of(1, raft::Config::default()).await;
-    let kv = world.client();
+    let kv = world.client().timeout(MINUTE * 10);
     kv.put("large", vec![7; 64 << 10]).await.unwrap();
     kv.delete("large").await.unwrap();
     drop(kv);
@@ -156,6 +156,39 @@ async fn large_result_of_ended_client_is_freed_without_further_write() {
     tokio::time::sleep(MINUTE * 19).await;
     assert!(!is_freed());
     until_timeout(MINUTE * 2, is_freed).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_results_of_ended_clients_are_freed_soon_after_their_time_limit_by_any_leader() {
+    let mut world = World::of(3, raft::Config::default()).await;
+    let [deleting, reading] = [(); 2].map(|()| world.client());
+    deleting.put("large", vec![7; 64 << 10]).await.unwrap();
+    reading.txn(Txn { then: vec![TxnOp::Get("large".into())], ..Txn::default() }).await.unwrap();
+    deleting.delete("large").await.unwrap();
+    drop((deleting, reading));
+    world.kill(world.leader().await).await;
+
+    let members = &world.group.members;
+    let all_keep = |count| {
+        members.values().all(|member| member.state().session_results(64 << 10).len() == count)
+    };
+    tokio::time::sleep(BRIEF_TIMEOUT_MAX).await;
+    assert!(all_keep(2), "a result that a retry may need was freed");
+    until_timeout(MINUTE / 2, || all_keep(0)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn brief_session_outlasts_all_releases_and_loses_no_write() {
+    let mut world = World::of(1, raft::Config::default()).await;
+    let kv = world.client();
+    let member = &world.group.members[&1];
+    for round in 0..ANSWERS_MAX as u64 / 2 {
+        kv.put("large", vec![7; 8 << 10]).await.unwrap();
+        assert!(kv.delete("large").await.unwrap().is_some(), "the put of round {round} was lost");
+        tokio::time::sleep(MINUTE).await;
+        assert!(member.state().session_results(8 << 10).is_empty());
+    }
+    assert_eq!(member.state().session_results(0).len(), 1, "the client has opened another session");
 }
 
 #[test]

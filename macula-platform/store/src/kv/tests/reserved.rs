@@ -300,7 +300,7 @@ async fn each_request_is_refused_without_its_right_and_changes_nothing() {
     let (service, member) = (&world.services[&leader], &world.group.members[&leader]);
     let before = (member.last_entry(), member.snapshot_index());
     for request in requests {
-        let response = match service.respond(&caller, request.clone()).await {
+        let response = match service.respond(&caller, &request).await {
             KvResponse::Batch(mut responses) => responses.remove(0),
             response => response,
         };

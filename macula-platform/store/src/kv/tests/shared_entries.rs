@@ -14,11 +14,11 @@ use serde::de::IgnoredAny;
 
 use super::scripted::single;
 use crate::kv::command::{KvRejection, SessionHeader};
-use crate::kv::compact_put::CompactPut;
+use crate::kv::compact_put::{CompactPut, put_command};
 use crate::kv::harness::{World, answered};
 use crate::kv::state::State;
 use crate::kv::state::log_entry::shared_entry;
-use crate::kv::wire::{KvErrorResponse, KvRequest, KvResponse};
+use crate::kv::wire::{Apply, KvErrorResponse, KvRequest, KvResponse};
 use crate::kv::{Error, Kv, StoreClientInternals as _, StoreSize};
 
 const COUNT: u64 = 40;
@@ -152,6 +152,21 @@ async fn voter_refuses_compact_puts_of_reserved_and_invalid_keys() {
             .all(|one| matches!(one, KvResponse::Declined(KvErrorResponse::Refused(_)))),
         "{responses:?}"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn lone_put_is_compact_only_once_the_log_has_shared_entries() {
+    let (world, kv) = single().await;
+    let lone_put = async || {
+        let put = SessionHeader::default().with(put_command("key".into(), "1".into()));
+        answered(&world.services[&1], 50, KvRequest::Apply(Apply::blind(put))).await
+    };
+    assert!(matches!(lone_put().await, KvResponse::Applied(_)));
+
+    assert_eq!(entries_of_puts(&world, &kv).await, 2);
+    assert!(matches!(lone_put().await, KvResponse::Put(_)));
+    hold_feature(&world, 1);
+    assert!(matches!(lone_put().await, KvResponse::Applied(_)));
 }
 
 #[test]

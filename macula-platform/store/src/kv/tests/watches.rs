@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use macula_platform_raft as raft;
-use macula_platform_raft::harness::Lane;
+use macula_platform_raft::harness::{LATENCY, Lane, until};
+use macula_platform_raft::{self as raft, timer};
 use macula_platform_storage::harness::node;
 
 use super::scripted::single;
@@ -190,4 +190,32 @@ async fn watch_request_returns_buffered_events_first() {
     let buffered = watch.request(false).await.unwrap();
     assert_eq!(buffered.into_iter().map(|event| event.key).collect::<Vec<_>>(), ["b"]);
     assert_eq!(watch.revision(), second);
+}
+
+#[tokio::test(start_paused = true)]
+async fn parked_watch_reports_no_gap_for_deleted_events_of_other_keys() {
+    let (world, kv) = single().await;
+    let mut watch = kv.watch("rare/", None).await.unwrap();
+    let event = tokio::spawn(async move { watch.next().await });
+    until(|| world.services[&1].watches() == 1).await;
+
+    for _ in 0..2 {
+        let other = kv.put("other", "1").await.unwrap();
+        kv.compact(other).await.unwrap();
+    }
+    kv.put("rare/1", "1").await.unwrap();
+    assert_eq!(event.await.unwrap().unwrap().key, "rare/1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn overdue_progress_is_reported_with_the_next_change() {
+    let (_world, kv) = single().await;
+    let mut watch = kv.watch("rare/", None).await.unwrap();
+    let idle = tokio::time::sleep(Duration::from_millis(1_100));
+    let (update, (other, written_at)) = tokio::join!(watch.next_update(), async {
+        idle.await;
+        (kv.put("other", "1").await.unwrap(), timer::now())
+    });
+    assert_eq!(update, Ok(WatchUpdate::Progress(other)));
+    assert!(timer::now() - written_at <= LATENCY);
 }

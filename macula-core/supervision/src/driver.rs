@@ -17,9 +17,13 @@ pub use inbox::{InputQueue, InputQueueFull};
 
 use std::fmt::Debug;
 use std::marker::PhantomData;
+use std::pin::{Pin, pin};
+use std::task::Context;
 use std::time::Instant;
 
 use ractor::{ActorProcessingErr, ActorRef};
+use tokio::task::unconstrained;
+use tokio::time::{Sleep, sleep_until};
 
 use crate::clock::Clock;
 use crate::machine::Machine;
@@ -75,24 +79,13 @@ pub struct MachineParts<M: Machine, E, C> {
     effects: E,
     clock: C,
     inbox: InputQueue<M::Input>,
-    timer: Option<DeadlineTimer>,
+    /// Timer whose waker is that of the inbox, so that it needs no task.
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<M: Machine + Debug, E, C: Debug> Debug for MachineParts<M, E, C> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("MachineParts").field("machine", &self.machine).finish_non_exhaustive()
-    }
-}
-
-/// Task that wakes the actor at a deadline.
-struct DeadlineTimer {
-    at: Instant,
-    task: tokio::task::AbortHandle,
-}
-
-impl Drop for DeadlineTimer {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -148,23 +141,23 @@ where
         }
     }
 
-    /// Sets the timer for a deadline. A timer that is too early stays: it costs one idle turn and
-    /// no new task.
+    /// Sets the timer for a deadline. A timer that is too early stays: it costs one idle turn, and
+    /// no change for each input.
     fn set_timer(&mut self, now: Instant, deadline: Option<Instant>) {
         let Some(at) = deadline else { return };
-        let fires_in_time =
-            self.timer.as_ref().is_some_and(|timer| now < timer.at && timer.at <= at);
-        if fires_in_time {
+        let set_for = self.timer.as_ref().map(|timer| timer.deadline().into_std());
+        if set_for.is_some_and(|set_for| now < set_for && set_for <= at) {
             return;
         }
 
-        let inbox = self.inbox.clone();
-        let sleep = tokio::time::sleep_until(at.into());
-        let task = tokio::spawn(async move {
-            sleep.await;
-            inbox.wake();
-        });
-        self.timer = Some(DeadlineTimer { at, task: task.abort_handle() });
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(at.into())));
+        timer.as_mut().reset(at.into());
+
+        // A task that has used up its budget would not register the waker.
+        let waker = self.inbox.waker();
+        if pin!(unconstrained(timer)).poll(&mut Context::from_waker(&waker)).is_ready() {
+            self.inbox.wake();
+        }
     }
 }
 

@@ -175,6 +175,11 @@ impl<I> InputQueue<I> {
         self.0.waker.wake_pending.swap(false, Ordering::AcqRel)
     }
 
+    /// Returns a waker that [wakes](Self::wake) the actor.
+    pub(super) fn waker(&self) -> Waker {
+        Waker::from(Arc::clone(&self.0.waker))
+    }
+
     pub(super) async fn woken(&self) {
         self.0.waker.stop_wake.notified().await;
     }
@@ -193,6 +198,12 @@ impl<I> InputQueueInternals for InputQueue<I> {
     fn batching(len_max: usize) -> Self {
         let has_threads = |own: &Handle| own.runtime_flavor() == RuntimeFlavor::MultiThread;
         Self::with_runtime(len_max, Handle::try_current().ok().filter(has_threads))
+    }
+}
+
+impl std::task::Wake for InboxWaker {
+    fn wake(self: Arc<Self>) {
+        Self::wake(&self);
     }
 }
 

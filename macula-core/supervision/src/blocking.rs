@@ -96,6 +96,22 @@ pub(super) fn as_actor<F: Future + Unpin>(
     })
 }
 
+/// Runs a future as the code of a task that has claimed the path of a child.
+pub(super) fn at_path<F: Future + Unpin>(
+    path: &Path,
+    mut future: F,
+) -> impl Future<Output = F::Output> {
+    poll_fn(move |context| {
+        let _claim = ClaimPoll(ACTIVITY.try_with(|thread| thread.begin_claim(path)).ok().flatten());
+        Pin::new(&mut future).poll(context)
+    })
+}
+
+/// Returns the path that the task has claimed whose code calls this function.
+pub(super) fn current_claim() -> Option<Path> {
+    ACTIVITY.try_with(|thread| thread.claim.lock().clone()).ok().flatten()
+}
+
 /// Returns the number in ractor of the supervised actor whose code calls this function.
 pub(super) fn current_actor() -> Option<u64> {
     ACTIVITY.try_with(|thread| thread.actor.load(Relaxed)).ok().filter(|pid| *pid != NO_ACTOR)
@@ -134,7 +150,7 @@ impl RunningCode {
     pub(super) fn all() -> Vec<Self> {
         let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
         let running = threads.into_iter().filter(|thread| thread.is_polling()).map(|thread| {
-            let path = path_of(thread.actor.load(Relaxed)).map(|path| path.to_string());
+            let path = thread.path().map(|path| path.to_string());
             let name = path.or_else(|| thread.job.lock().as_deref().map(str::to_owned));
             Self { poll: thread.polls.load(Relaxed), name: name.unwrap_or_default(), thread }
         });
@@ -162,6 +178,15 @@ impl Drop for ActorPoll {
     }
 }
 
+/// Poll of a task with a claim, with the path of the one within whose poll it runs.
+struct ClaimPoll(Option<Path>);
+
+impl Drop for ClaimPoll {
+    fn drop(&mut self) {
+        ACTIVITY.try_with(|thread| *thread.claim.lock() = self.0.take()).ok();
+    }
+}
+
 /// Poll of a job, with the job within whose poll it runs.
 struct JobPoll(Option<Arc<str>>);
 
@@ -182,6 +207,8 @@ struct ThreadActivity {
     polls: AtomicU64,
     /// Number of the actor in ractor, or [`NO_ACTOR`].
     actor: AtomicU64,
+    /// Path that the task has claimed.
+    claim: Mutex<Option<Path>>,
     job: Mutex<Option<Arc<str>>>,
     /// True while the job has a thread of its own.
     may_block: AtomicBool,
@@ -202,6 +229,7 @@ impl ThreadActivity {
         let activity = Arc::new(Self {
             polls: AtomicU64::new(0),
             actor: AtomicU64::new(NO_ACTOR),
+            claim: Mutex::default(),
             job: Mutex::default(),
             may_block: AtomicBool::new(false),
             sampled: Mutex::default(),
@@ -214,7 +242,14 @@ impl ThreadActivity {
     }
 
     fn is_polling(&self) -> bool {
-        self.actor.load(Relaxed) != NO_ACTOR || self.job.lock().is_some()
+        self.actor.load(Relaxed) != NO_ACTOR
+            || self.claim.lock().is_some()
+            || self.job.lock().is_some()
+    }
+
+    /// Returns the path of the actor, or that of the claim.
+    fn path(&self) -> Option<Path> {
+        path_of(self.actor.load(Relaxed)).or_else(|| self.claim.lock().clone())
     }
 
     fn count_poll(&self) {
@@ -231,6 +266,12 @@ impl ThreadActivity {
         outer
     }
 
+    /// Notes the begin of a poll under a claim, and returns the path that was noted before.
+    fn begin_claim(&self, path: &Path) -> Option<Path> {
+        self.count_poll();
+        self.claim.lock().replace(path.clone())
+    }
+
     /// Notes the begin of a job's poll, and returns the job that was noted before.
     fn begin_job(&self, name: &Arc<str>) -> Option<Arc<str>> {
         self.count_poll();
@@ -240,7 +281,6 @@ impl ThreadActivity {
     /// Compares the activity with the last sample, and logs a poll that lasts too long, and its end.
     fn sample(&self) {
         let number = self.polls.load(Relaxed);
-        let actor = self.actor.load(Relaxed);
         let job = self.job.lock().clone();
         let is_polling = self.is_polling() && !self.may_block.load(Relaxed);
 
@@ -260,8 +300,7 @@ impl ThreadActivity {
         if let Some(poll) = sampled.take().filter(|poll| poll.intervals >= REPORT_AFTER) {
             poll.log_end();
         }
-        *sampled =
-            is_polling.then(|| SampledPoll { number, intervals: 0, path: path_of(actor), job });
+        *sampled = is_polling.then(|| SampledPoll { number, intervals: 0, path: self.path(), job });
     }
 }
 

@@ -260,7 +260,7 @@ pub use {
     handlers::{HandlerPermit, HandlerTasks},
     load::LoadSeries,
     ractor_features::{LocalMessage, PlainActor, selected_actor_impl},
-    supervisor::{ObserverInternals, RunningTreeInternals, SupervisorInternals},
+    supervisor::{ChildClaim, ObserverInternals, RunningTreeInternals, SupervisorInternals},
     watchdog::StopWatchdog,
     worker::{HandleInternals, RactorParts, WorkerLifecycle, background, catch_panic, watched},
 };

@@ -1,6 +1,7 @@
 //! Supervisors: how they are specified, started and administrated.
 
 mod actor;
+mod claim;
 mod handle;
 mod launch;
 mod machine;
@@ -28,6 +29,7 @@ use super::proto::{
 };
 use super::worker::work_of;
 
+pub use claim::ChildClaim;
 pub use handle::{StartedChild, SupervisorHandle};
 pub use launch::SupervisorInternals;
 pub(super) use record::SupervisorRecord;

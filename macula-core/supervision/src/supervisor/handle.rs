@@ -18,6 +18,7 @@ use crate::proto::{AdminReply, ChildCounts, ChildInfo, ChildKey, Input, Request,
 use crate::record::{Availability, wait_for};
 use crate::stopping::DrainHold;
 
+use super::claim::ChildClaim;
 use super::record::{AdminEffect, SupervisorRecord};
 
 /// Stable handle to a supervisor, which survives restarts.
@@ -98,6 +99,17 @@ impl SupervisorHandle {
     #[doc(hidden)]
     pub fn cell(&self) -> Option<ActorCell> {
         self.0.state.lock().running.as_ref().map(|running| running.cell.clone())
+    }
+
+    /// Gives a task the path of a child, without an actor.
+    ///
+    /// # Errors
+    ///
+    /// [`AdminError::AlreadyStarted`] while another claim has the id, or an error if the supervisor is not running.
+    #[doc(hidden)]
+    pub fn claim_child(&self, id: ChildId) -> Result<ChildClaim, AdminError> {
+        let running = self.0.state.lock().running.clone().ok_or(AdminError::Unavailable)?;
+        running.claims.claim(id)
     }
 
     /// Waits until the supervisor has ended, and returns whether it will run again.

@@ -26,6 +26,7 @@ use crate::proto::{ChildFate, GiveUpAction, Input, SupervisorSettings};
 use crate::record::{Availability, ChildRecord};
 
 use super::actor::{SupervisorActor, SupervisorEffects};
+use super::claim::ChildClaims;
 use super::machine::SharedMachine;
 use super::record::{ChildSpecs, PendingAdminRequests, RunningSupervisor, SupervisorRecord};
 use super::{Init, RunningTree, Supervisor, SupervisorHandle};
@@ -247,7 +248,8 @@ impl StartChild for SupervisorLaunch {
         let inputs = InputQueue::new(REQUESTS_LEN_MAX);
         inputs.push_unbounded(Input::Boot);
         let requests = Arc::new(PendingAdminRequests::new());
-        let (booted, mut boot) = oneshot::channel();
+        let claims = Arc::new(ChildClaims::new(&guard));
+        let (booted, boot) = oneshot::channel();
         let effects = SupervisorEffects {
             path,
             tree,
@@ -256,6 +258,7 @@ impl StartChild for SupervisorLaunch {
             record: Arc::clone(&record),
             requests: Arc::clone(&requests),
             children: BTreeMap::new(),
+            claims: Arc::clone(&claims),
             booted: Some(booted),
             ending: None,
             finished: false,
@@ -273,6 +276,7 @@ impl StartChild for SupervisorLaunch {
             let running = RunningSupervisor {
                 inputs: inputs.clone(),
                 requests,
+                claims,
                 cell: cell.clone(),
                 runtime: tokio::runtime::Handle::current(),
             };
@@ -284,25 +288,12 @@ impl StartChild for SupervisorLaunch {
             // The guard would keep the supervisor from ending, and so its record from being closed.
             drop(guard);
 
-            let result = tokio::select! {
-                biased;
-                result = &mut boot => result,
-                // The start is cancelled: started children are stopped in order, and then it has
-                // failed.
-                _ = cancel => {
-                    inputs.push_unbounded(Input::Stop(ExitReason::Cancelled));
-                    boot.await
-                }
-            };
+            let result = await_boot(boot, cancel, &inputs).await;
             unfinished.disarm();
 
-            let reason = match result {
-                Ok(Ok(())) => {
-                    let child = RunningChild { cell, guard: weak_guard, inputs: Some(inputs) };
-                    return Ok(Some((child, None)));
-                }
-                Ok(Err(reason)) => reason,
-                Err(_killed) => ExitReason::Killed,
+            let Err(reason) = result else {
+                let child = RunningChild { cell, guard: weak_guard, inputs: Some(inputs) };
+                return Ok(Some((child, None)));
             };
 
             // The start has failed only when everything that it started has ended. The creator of a
@@ -329,6 +320,24 @@ impl StartChild for SupervisorLaunch {
     fn supervisor(&self) -> Option<(SupervisorFlags, bool)> {
         Some((self.supervisor.flags, self.record.dynamic))
     }
+}
+
+/// Waits until a supervisor has started its children.
+async fn await_boot(
+    mut boot: oneshot::Receiver<Result<(), ExitReason>>,
+    cancel: oneshot::Receiver<ExitReason>,
+    inputs: &InputQueue<Input<Launcher>>,
+) -> Result<(), ExitReason> {
+    let result = tokio::select! {
+        biased;
+        result = &mut boot => result,
+        // The start is cancelled: started children are stopped in order, and then it has failed.
+        _ = cancel => {
+            inputs.push_unbounded(Input::Stop(ExitReason::Cancelled));
+            boot.await
+        }
+    };
+    result.unwrap_or(Err(ExitReason::Killed))
 }
 
 /// Stops a supervisor if the future of its start is dropped.

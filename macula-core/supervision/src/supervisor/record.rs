@@ -20,6 +20,8 @@ use crate::proto::{
 };
 use crate::record::{ChildRecord, ChildStatus};
 
+use super::claim::ChildClaims;
+
 pub(super) struct SupervisorRecordState {
     pub(super) status: ChildStatus,
     pub(super) running: Option<Arc<RunningSupervisor>>,
@@ -227,6 +229,7 @@ impl ChildSpecs {
 pub(super) struct RunningSupervisor {
     pub(super) inputs: InputQueue<Input<Launcher>>,
     pub(super) requests: Arc<PendingAdminRequests>,
+    pub(super) claims: Arc<ChildClaims>,
     pub(super) cell: ActorCell,
     pub(super) runtime: tokio::runtime::Handle,
 }

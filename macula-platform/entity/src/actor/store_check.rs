@@ -178,3 +178,31 @@ async fn sleep_past_stall(at: Instant, extra_max: Duration) {
     let lateness = TokioClock.now().saturating_duration_since(at);
     sleep(extra_max.min(lateness * WAITS)).await;
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use macula_core::driver::InputQueue;
+
+    use super::StoreCheck;
+    use crate::harness::ClusterSetup;
+    use crate::runtime::condition::HostOperation;
+    use crate::tests::cluster::AccountCluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_embedded_store_passes_a_check_only_if_it_has_passed_the_last_one() {
+        let setup = ClusterSetup { is_embedded: true, ..ClusterSetup::default() };
+        let cluster = AccountCluster::start(1, setup).await;
+        let runtime = cluster.hosts[&11].runtime.clone();
+        let (marker, _) = runtime.read_table().await.unwrap().marker.unwrap();
+        let check = StoreCheck { runtime, inbox: InputQueue::new(1), store: Arc::default() };
+        check.run(Some(&marker)).await.unwrap();
+
+        cluster.world.cut(11);
+        check.run(Some(&marker)).await.unwrap();
+
+        check.runtime.record(HostOperation::Check, Some("the read is refused"));
+        check.run(Some(&marker)).await.unwrap_err();
+    }
+}

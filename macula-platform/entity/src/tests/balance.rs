@@ -44,7 +44,9 @@ proptest! {
                 gave.push(*number);
             }
             prop_assert!(table.assignments.len() + moves_max >= 128);
-            took.extend((!own.take.is_empty()).then_some(*number));
+            if !own.take.is_empty() {
+                took.push(*number);
+            }
             table.assignments.extend(own.take.into_iter().map(|shard| (shard, assignment(*number))));
         }
         let share = |number| table.assignments.values().filter(|assignment| assignment.node == node(number)).count();

@@ -162,12 +162,12 @@ async fn host_hands_shards_over_if_its_database_is_silent_and_not_if_it_is_slow(
 #[tokio::test(start_paused = true)]
 async fn lease_that_lapses_at_its_host_costs_no_more_than_a_crash() {
     let cluster = AccountCluster::of(2).await;
-    let (owner, began) = (cluster.owner("a").await, TokioClock.now());
+    let owner = cluster.owner("a").await;
     let table = cluster.hosts[&owner].runtime.0.directory.view().unwrap();
-    let (lease, kv) = (
-        table.assignment(address("a").shard()).unwrap().lease,
-        cluster.world.client_at(owner, false),
-    );
+    let lease = table.assignment(address("a").shard()).unwrap().lease;
+    let kv = cluster.world.client_at(owner, false);
+
+    let began = TokioClock.now();
     let cuts = (1..=3).map(|voter| (node(voter), node(owner)));
     cluster.world.group.wires.one_way_cuts.lock().extend(cuts);
     until(|| cluster.hosts[&owner].drain.holds().is_empty()).await;

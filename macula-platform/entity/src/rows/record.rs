@@ -203,10 +203,11 @@ impl EntityRecord {
         self.state = state;
     }
 
-    /// As [`set_state`](Self::set_state), for the state of an operator.
+    /// As [`set_state`](Self::set_state), for the state of an operator. Work that has failed on the earlier state runs at once.
     pub(crate) fn set_repaired_state(&mut self, state: Bytes) {
         self.repaired_logs.note(self.state.as_deref(), &state);
         self.set_state(Some(state));
+        self.failures.retry_now();
     }
 
     /// Returns the stamp and the value of a message. The stamp exceeds all earlier ones, and is near the time in microseconds.

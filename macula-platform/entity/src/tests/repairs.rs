@@ -140,6 +140,23 @@ async fn replaced_state_survives_an_expiry_that_has_waited() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn replaced_state_ends_the_back_off_of_a_failing_reminder() {
+    let cluster = AccountCluster::of(1).await;
+    cluster.probe.lock().is_poisoned = true;
+    call(&cluster.caller, "a", AccountOp::Remind { token: 1, delay_ms: 1 }).await.unwrap();
+    // After its eighth failure, the reminder waits for more than five seconds.
+    while cluster.probe.lock().later_attempts < 7 {
+        sleep(ms(100)).await;
+    }
+
+    cluster.probe.lock().is_poisoned = false;
+    let state = wire::encode(&Account::default()).unwrap();
+    cluster.caller.repair(&address("a"), EntityRepair::ReplaceState(state)).await.unwrap();
+    sleep(secs(1)).await;
+    assert_eq!((cluster.stored("a").await.fired, failing(&cluster)), (1, Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn deletion_without_a_host_keeps_the_replies_with_a_key() {
     let mut cluster = AccountCluster::of(1).await;
     let keyed = EntityRequest { once: Some("k".into()), ..request("a", &AccountOp::Append(1)) };

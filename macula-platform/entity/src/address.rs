@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use macula_core::path::{self, ChildId};
 use macula_platform_store::kv::{row_access_name, row_access_pattern};
-use serde::{Deserialize, Deserializer, Serialize, de};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 
 use crate::config::KindClass;
 use crate::error::Error;
@@ -16,9 +16,8 @@ use crate::limits::{ID_LEN_MAX, KIND_LEN_MAX, SHARDS};
 pub const SYSTEM_KIND: &str = "macula-jobs";
 
 /// Kind and id of an entity. Its text is `KIND/ID`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, derive_more::Display)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 #[display("{}/{}", self.kind(), self.id)]
-#[serde(into = "String")]
 pub struct EntityAddress {
     // In this order, the entities of a shard are neighbours in a map.
     shard: ShardId,
@@ -221,6 +220,22 @@ impl TryFrom<String> for EntityAddress {
 
     fn try_from(text: String) -> Result<Self, Error> {
         Self::parse(&text)
+    }
+}
+
+// Each call has an address, and `#[serde(into = "String")]` would allocate its text.
+impl Serialize for EntityAddress {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut buffer = [0; KIND_LEN_MAX + "/".len() + ID_LEN_MAX];
+        let parts = [self.kind(), "/", self.id()];
+        let mut len = 0;
+        for (place, byte) in buffer.iter_mut().zip(parts.into_iter().flat_map(str::bytes)) {
+            *place = byte;
+            len += 1;
+        }
+
+        let (text, _unused) = buffer.split_at(len);
+        serializer.serialize_str(str::from_utf8(text).map_err(ser::Error::custom)?)
     }
 }
 

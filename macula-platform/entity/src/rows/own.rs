@@ -33,9 +33,9 @@ pub struct OwnRows {
     prefix: String,
     /// Ids of the collections among the rows.
     pub(crate) collections: BTreeSet<u64>,
-    /// Rows that were written or read.
+    /// Rows that were read, or that earlier requests have written.
     known: RowWrites,
-    /// Writes of this request.
+    /// Writes of this request, which replace the known rows.
     writes: RowWrites,
     /// True if the store has just refused data. More data would only fail the commit of other requests.
     pub is_store_full: bool,
@@ -68,7 +68,7 @@ impl OwnRows {
     ///
     /// [`Error::Unavailable`] if the store fails.
     pub async fn prefetch(&mut self, mut keys: Vec<String>) -> Result<(), Error> {
-        keys.retain(|key| !self.known.contains_key(key));
+        keys.retain(|key| self.in_memory(key).is_none());
         keys.sort_unstable();
         keys.dedup();
         if keys.is_empty() {
@@ -87,7 +87,7 @@ impl OwnRows {
     ///
     /// As [`prefetch`](Self::prefetch).
     pub async fn read(&self, key: &str) -> Result<Option<Bytes>, Error> {
-        match self.known.get(key) {
+        match self.in_memory(key) {
             Some(value) => Ok(value.clone()),
             None => Ok(self.store()?.get(self.full_key(key)).await?),
         }
@@ -144,7 +144,7 @@ impl OwnRows {
 
         // Known rows are at least as new as the stored ones, and replace them.
         let mut rows = BTreeMap::from_iter(page.rows);
-        for (key, value) in self.known.range(covered) {
+        for (key, value) in self.known.range(covered.clone()).chain(self.writes.range(covered)) {
             match value {
                 Some(value) => rows.insert(key.clone(), value.clone()),
                 None => rows.remove(key),
@@ -184,7 +184,6 @@ impl OwnRows {
 
     /// Writes a row, or deletes it.
     pub fn set(&mut self, key: String, value: Option<Bytes>) {
-        self.known.insert(key.clone(), value.clone());
         self.writes.insert(key, value);
     }
 
@@ -192,6 +191,11 @@ impl OwnRows {
     #[must_use]
     pub fn into_actions(self) -> RowActions {
         RowActions { writes: self.writes, ..RowActions::default() }
+    }
+
+    /// Returns the value or the absence of a row, if that needs no read.
+    fn in_memory(&self, key: &str) -> Option<&Option<Bytes>> {
+        self.writes.get(key).or_else(|| self.known.get(key))
     }
 
     fn full_key(&self, key: &str) -> String {

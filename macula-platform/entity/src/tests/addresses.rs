@@ -3,7 +3,7 @@
 use macula_core::wire;
 use proptest::prelude::*;
 
-use crate::limits::ID_LEN_MAX;
+use crate::limits::{ID_LEN_MAX, KIND_LEN_MAX};
 use crate::rows::record::{EntityRecord, ReminderEntry};
 use crate::{EntityAddress, EntityAddressInternals as _, EntityMessage, Error, rows};
 
@@ -72,4 +72,12 @@ proptest! {
         let is_in_range = (prefix.clone()..rows::end_of(&prefix)).contains(&rows::state(&one));
         prop_assert_eq!(is_in_range, one.id().starts_with(other.id()));
     }
+}
+
+#[test]
+fn longest_address_is_encoded_as_its_text() {
+    let kind = "k".repeat(KIND_LEN_MAX);
+    let id = "é".repeat(ID_LEN_MAX / 2);
+    let address = EntityAddress::new(&kind, &id).unwrap();
+    assert_eq!(wire::encode(&address).unwrap(), wire::encode(&format!("{kind}/{id}")).unwrap());
 }

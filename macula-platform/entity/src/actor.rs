@@ -1,5 +1,7 @@
 //! Actor that hosts the entities of a node: it does the IO of the [machines](super::proto).
 
+mod commit_metrics;
+mod handler;
 mod lease_renewer;
 mod placement_client;
 mod reports;
@@ -33,7 +35,7 @@ use crate::kind::KindRuntime;
 use crate::labels::check::LabelChecker;
 use crate::labels::deploys::withdraw_changed_labels;
 use crate::limits::HOST_INPUTS_MAX;
-use crate::metrics::{ACTIVE, COMMIT_DURATION, COMMITS, FAILING, SHARDS};
+use crate::metrics::{ACTIVE, FAILING, SHARDS};
 use crate::operator::deletion::absent_keepers::PlannedAnswers;
 use crate::placement::directory::{TableView, owner_in};
 use crate::proto::host::{self, KindReport, ShardHost};
@@ -47,6 +49,8 @@ use crate::service;
 use crate::store::{EntityStore, StoreCommit};
 use crate::turn::EntityBehavior;
 use crate::wire::{Request, Response, StoreMarker};
+use commit_metrics::CommitMetrics;
+use handler::{EntityActor, GivenTurn};
 use lease_renewer::HostLeaseRenewer;
 use placement_client::PlacementClient;
 use reports::ActorReports;
@@ -105,7 +109,7 @@ pub fn check_hostable(kind: &str) -> Result<(), Error> {
     check_kind(kind)
 }
 
-/// Hosts a kind, whose actors are children of a dynamic supervisor. Once that is gone, the kind's shards move on.
+/// Hosts a kind, whose actors run below a dynamic supervisor. Once that is gone, the kind's shards move on.
 ///
 /// Returns the worker that checks the labels of the kind, if there are any. The caller has to start that worker.
 #[must_use]
@@ -194,6 +198,7 @@ struct HostEffects {
     /// The fixed hasher repeats the order in which the workers are dropped.
     workers: HashMap<u64, EntityWorker, BuildHasherDefault<DefaultHasher>>,
     reports: Arc<ActorReports>,
+    commit_metrics: Arc<CommitMetrics>,
     answers: PlannedAnswers,
     drain_hold: Option<DrainHold>,
     inbox: InputQueue<Input>,
@@ -215,8 +220,6 @@ impl HostEffects {
         let mut tasks = JoinSet::new();
         tasks.spawn(forward_drains(shared.parts.drain.clone(), inbox.clone()));
         tasks.spawn(forward_tables(shared.directory.subscribe(), runtime.clone(), inbox.clone()));
-        let reports = Arc::new(ActorReports::new(Arc::clone(&placement.stalls)));
-        tasks.spawn(Arc::clone(&reports).forward(inbox.clone()));
 
         let voters = PlacementClient::new(runtime.clone());
         Self {
@@ -226,7 +229,8 @@ impl HostEffects {
             shard_log: ShardLog::default(),
             store: Arc::default(),
             workers: HashMap::default(),
-            reports,
+            reports: Arc::new(ActorReports::new(inbox.clone(), Arc::clone(&placement.stalls))),
+            commit_metrics: Arc::new(CommitMetrics::new()),
             answers: PlannedAnswers::default(),
             drain_hold: None,
             inbox: inbox.clone(),
@@ -380,27 +384,13 @@ impl HostEffects {
                     |len| host::Input::Measured(tenant, len),
                 );
             }
-            host::Output::StartActor(id) => {
-                let number = id.number;
-                let kind = self.runtime.0.kinds.read().get(id.address.kind()).cloned();
-                if let Some(kind) = kind
-                    && let Some(worker) = EntityWorker::start(
-                        id,
-                        kind,
-                        Arc::clone(&self.reports),
-                        self.runtime.clone(),
-                    )
-                {
-                    self.workers.insert(number, worker);
-                }
-            }
+            host::Output::StartActor(id) => self.start_actor(id),
             host::Output::Run(number, mut turn) => {
                 if let Some(rows) = &mut turn.rows {
                     Arc::make_mut(rows).store.clone_from(&self.store.lock());
                 }
                 if let Some(worker) = self.workers.get(&number) {
-                    self.reports.expect_one();
-                    worker.run(turn);
+                    worker.run(GivenTurn { turn, report: self.reports.open_turn() });
                 }
             }
             host::Output::StopActor(number) => drop(self.workers.remove(&number)),
@@ -424,6 +414,19 @@ impl HostEffects {
         }
     }
 
+    fn start_actor(&mut self, id: host::ActivationId) {
+        let Some(kind) = self.runtime.0.kinds.read().get(id.address.kind()).cloned() else {
+            return;
+        };
+
+        let number = id.number;
+        let host = Arc::clone(&self.reports);
+        let actor = EntityActor { id, kind, host, runtime: self.runtime.clone() };
+        if let Some(worker) = EntityWorker::start(actor) {
+            self.workers.insert(number, worker);
+        }
+    }
+
     fn read_page(&mut self, purpose: host::RangePurpose, keys: Range<String>, rows_max: usize) {
         if matches!(purpose, host::RangePurpose::Upkeep(..)) {
             let is_wide = self.store.lock().as_ref().is_some_and(|it| it.takes_wide_commits());
@@ -439,8 +442,9 @@ impl HostEffects {
         let has_keeper = commit.fences.iter().any(|(fence, _)| fence.starts_with(SYSTEM_KIND));
         let counting = has_keeper.then(|| self.runtime.clone());
         let time_min_ms = self.runtime.0.commit_time_min_ms.load(Ordering::Relaxed);
+        let metrics = Arc::clone(&self.commit_metrics);
         self.use_store(
-            move |store| measured_commit(store, commit, time_min_ms),
+            move |store| measured_commit(store, commit, time_min_ms, metrics),
             move |done| {
                 if let Some(runtime) = counting {
                     runtime.0.keeper_writes.fetch_add(1, Ordering::Release);
@@ -546,21 +550,14 @@ async fn measured_commit(
     store: Arc<dyn EntityStore>,
     commit: StoreCommit,
     time_min_ms: u64,
+    metrics: Arc<CommitMetrics>,
 ) -> Result<(), EntityStoreError> {
     let began = TokioClock.now();
     let result = store.commit(commit).await;
     if time_min_ms > 0 {
         tokio::time::sleep_until((began + Duration::from_millis(time_min_ms)).into()).await;
     }
-    metrics::histogram!(COMMIT_DURATION).record(TokioClock.now().saturating_duration_since(began));
-
-    let outcome = match result {
-        Ok(()) => "ok",
-        Err(EntityStoreError::Fenced) => "fenced",
-        Err(EntityStoreError::Full(_)) => "full",
-        Err(EntityStoreError::Failed(_)) => "failed",
-    };
-    metrics::counter!(COMMITS, "outcome" => outcome).increment(1);
+    metrics.record(TokioClock.now().saturating_duration_since(began), &result);
     result
 }
 

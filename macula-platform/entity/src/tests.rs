@@ -3,6 +3,7 @@
 use crate::harness::host_faults;
 
 mod account;
+mod actors;
 mod addresses;
 mod balance;
 mod batches;

@@ -1,35 +1,33 @@
-//! Actor of one entity, and the task that keeps it in its supervisor.
+//! Task that runs the turns of one entity, and the child that it starts in the supervisor of its kind.
+//!
+//! A child takes ten times the memory of a task, and most entities never need one. So an entity begins as a task that has
+//! [claimed](ChildClaim) its path. The entity becomes a child with its first turn that crashes or is slow, and stays one until it
+//! leaves memory. The child takes over that turn. So the supervisor reports each crash and decides about each restart, and an
+//! operator finds a handler that hangs in the tree. To the host, both are the *actor* of the entity.
 
-use std::future::poll_fn;
+use std::convert::Infallible;
+use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
-use macula_core::clock::{Clock as _, TokioClock, deadline_after, format_duration};
+use macula_core::path::ChildId;
 use macula_core::supervision::{
-    AdminError, ChildKey, ChildSpec, ExitReason, Handle, LocalMessage, PlainActor, Shutdown,
-    StartedChild, Worker, impl_actor,
+    AdminError, ChildClaim, ChildKey, ChildSpec, ExitReason, Handle, LocalMessage, PlainActor,
+    Shutdown, StartedChild, Worker, impl_actor,
 };
-use macula_core::wire;
+use parking_lot::Mutex;
 use ractor::{ActorProcessingErr, ActorRef};
-use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout_at};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep, timeout};
 
-use super::reports::ActorReports;
+use super::handler::{EntityActor, EntityActorState, GivenTurn, TurnFuture};
 use crate::address::EntityAddressInternals as _;
-use crate::collection::{TurnCollections, WatchedLinks};
-use crate::error::Error;
-use crate::kind::KindRuntime;
-use crate::label_value::check_labels;
-use crate::proto::host::{self, ActivationId, ActorEvent, CallResponder};
-use crate::runtime::EntityRuntime;
-use crate::system_kind::SystemKind;
-use crate::turn::{
-    CALLER, CallingTurn, CommitBarrier, EntityInstance, EntityTurn, TurnActions, TurnOutcome,
-    labels_of, unchecked_labels,
-};
-use crate::wire::RELABEL_REQUEST;
+use crate::proto::host::ActorEvent;
+
+/// Time from which a turn is slow. The `liveness` of a policy counts from then on, for the first slow turn of an entity.
+const SLOW_TURN_MIN: Duration = Duration::from_millis(500);
 
 /// Shortest delay before a request to the supervisor is repeated.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
@@ -40,29 +38,212 @@ const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Number of failed starts in a row from which an entity counts as failing.
 const START_FAILURES_MAX: u32 = 12;
 
-#[derive(Debug, Clone)]
-struct EntityActor {
-    id: ActivationId,
-    kind: Arc<KindRuntime>,
-    host: Arc<ActorReports>,
-    runtime: EntityRuntime,
+/// Actor of an entity in memory. When this is dropped, the actor ends, and its running handler is cancelled.
+#[derive(Debug)]
+pub(super) struct EntityWorker {
+    slot: Arc<TurnSlot>,
+    _stop: oneshot::Sender<()>,
 }
 
-struct EntityActorState {
-    instance: Box<dyn EntityInstance>,
-    links: WatchedLinks,
-    barrier: CommitBarrier,
-    /// True once the stored state was admitted. This process has decoded each later state before its commit.
-    is_admitted: bool,
+/// Next turn of an entity. The host gives an entity one turn at a time, so no queue is needed.
+#[derive(Debug, Default)]
+struct TurnSlot {
+    turn: Mutex<Option<GivenTurn>>,
+    filled: Notify,
 }
 
-impl LocalMessage for Box<EntityTurn> {}
+struct EntityTask {
+    actor: Arc<EntityActor>,
+    child_id: ChildId,
+    slot: Arc<TurnSlot>,
+}
 
-impl_actor!(EntityActor);
+struct EntityChild(Arc<EntityActor>);
 
-impl PlainActor for EntityActor {
-    type Msg = Box<EntityTurn>;
-    type State = EntityActorState;
+enum ChildTurn {
+    New(GivenTurn),
+    /// The turn that the child takes over from the task.
+    Begun(TurnFuture),
+}
+
+impl EntityWorker {
+    pub(super) fn start(actor: EntityActor) -> Option<Self> {
+        let child_id = actor.id.address.child_id().ok()?;
+        let slot = Arc::<TurnSlot>::default();
+        let (_stop, stop) = oneshot::channel();
+
+        let task = EntityTask { actor: Arc::new(actor), child_id, slot: Arc::clone(&slot) };
+        tokio::spawn(task.run(stop));
+        Some(Self { slot, _stop })
+    }
+
+    /// Gives the actor a turn. If the actor has ended, the report of that fails the turn.
+    pub(super) fn run(&self, turn: GivenTurn) {
+        *self.slot.turn.lock() = Some(turn);
+        self.slot.filled.notify_one();
+    }
+}
+
+impl TurnSlot {
+    async fn take(&self) -> GivenTurn {
+        loop {
+            self.filled.notified().await;
+            let given = self.turn.lock().take();
+            if let Some(turn) = given {
+                return turn;
+            }
+        }
+    }
+}
+
+impl EntityTask {
+    /// Runs the entity until the host or the supervisor ends it. The rare steps are boxed, so that an idle entity has no memory
+    /// for them.
+    async fn run(self, mut stop: oneshot::Receiver<()>) {
+        let claim = tokio::select! {
+            biased;
+            _ = &mut stop => return,
+            claim = Box::pin(self.claim_path()) => claim,
+        };
+        self.actor.report(ActorEvent::Started);
+
+        // This is dropped before the claim, so no handler of the entity's next activation runs beside one of these.
+        let turns = pin!(self.run_quick_turns());
+        let turn = tokio::select! {
+            biased;
+            _ = &mut stop => return,
+            ended = claim.run(turns) => ended.unwrap_or_else(|reason| crashed_turn(reason.into())),
+        };
+        Box::pin(self.run_as_child(&claim, turn, &mut stop)).await;
+    }
+
+    async fn claim_path(&self) -> ChildClaim {
+        let mut failures = 0;
+        loop {
+            // The task of the entity's last activation may still be there.
+            match self.actor.kind.supervisor.claim_child(self.child_id.clone()) {
+                Ok(claim) => return claim,
+                Err(error) => self.back_off(&mut failures, error).await,
+            }
+        }
+    }
+
+    /// Runs turns, and returns the first one that is slow or exceeds its time limit.
+    async fn run_quick_turns(&self) -> TurnFuture {
+        let mut state = None;
+        loop {
+            let given = self.slot.take().await;
+            let mut turn = self.actor.begin(given, state.take());
+            match timeout(SLOW_TURN_MIN, &mut turn).await {
+                Ok(Ok(next)) => state = Some(next),
+                Ok(Err(error)) => return crashed_turn(error),
+                Err(_elapsed) => return turn,
+            }
+        }
+    }
+
+    /// Starts the child, and gives it a turn that has begun, and all later ones.
+    async fn run_as_child(
+        &self,
+        claim: &ChildClaim,
+        turn: TurnFuture,
+        stop: &mut oneshot::Receiver<()>,
+    ) {
+        let actor = Arc::clone(&self.actor);
+        let worker = Worker::unnamed(move || (EntityChild(Arc::clone(&actor)), ()));
+        let (spec, child) = worker.id(self.child_id.clone()).shutdown(Shutdown::Brutal).split();
+        let Some(key) = self.start_child(claim, spec, stop).await else {
+            self.actor.report(ActorEvent::Stopped(ExitReason::Shutdown.to_string()));
+            return self.actor.report(ActorEvent::Gone);
+        };
+
+        // The turn may end this incarnation at once, and the report of that exit must not be missed.
+        let incarnation = child.incarnation();
+        drop(child.cast(ChildTurn::Begun(turn)));
+        tokio::select! {
+            biased;
+            _ = stop => self.terminate_child(key).await,
+            never = self.forward_turns(&child) => match never {},
+            () = self.follow(&child, incarnation) => {}
+        }
+    }
+
+    /// Adds the child to its supervisor. Returns `None` if the supervisor or the host ends the entity first.
+    async fn start_child(
+        &self,
+        claim: &ChildClaim,
+        spec: ChildSpec,
+        stop: &mut oneshot::Receiver<()>,
+    ) -> Option<ChildKey> {
+        let mut failures = 0;
+        while !claim.is_revoked() && stop.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
+            let error = match self.actor.kind.supervisor.start_child(spec.clone()).await {
+                Ok(StartedChild::Running { key, .. }) => return Some(key),
+                Ok(StartedChild::Ignored) => AdminError::Unavailable,
+                Err(error) => error,
+            };
+            self.back_off(&mut failures, error).await;
+        }
+        None
+    }
+
+    /// Counts a refusal of the supervisor, and waits until the next attempt.
+    async fn back_off(&self, failures: &mut u32, error: AdminError) {
+        *failures += 1;
+        if *failures == START_FAILURES_MAX {
+            self.actor.report(ActorEvent::StartFailed(error.to_string()));
+        }
+        sleep(exponential_delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, *failures)).await;
+    }
+
+    async fn forward_turns(&self, child: &Handle<ChildTurn>) -> Infallible {
+        loop {
+            let given = self.slot.take().await;
+            drop(child.cast(ChildTurn::New(given)));
+        }
+    }
+
+    /// Reports the exits and restarts of the child from an incarnation on, until the child is gone.
+    async fn follow(&self, child: &Handle<ChildTurn>, mut incarnation: u64) {
+        loop {
+            let reason = child.wait_exit(incarnation).await;
+            self.actor.kind.failed.increment(1);
+            self.actor.report(match reason {
+                Some(reason @ (ExitReason::Shutdown | ExitReason::Killed)) => {
+                    ActorEvent::Stopped(reason.to_string())
+                }
+                Some(reason) => ActorEvent::Exited(reason.to_string()),
+                None => ActorEvent::Exited("it was restarted".to_owned()),
+            });
+
+            let Some(next) = child.wait_restarted(incarnation).await else {
+                return self.actor.report(ActorEvent::Gone);
+            };
+            self.actor.report(ActorEvent::Started);
+            incarnation = next;
+        }
+    }
+
+    /// Removes the child. The claim keeps the supervisor from restarting, so the key cannot be that of another child.
+    async fn terminate_child(&self, key: ChildKey) {
+        while self.actor.kind.supervisor.terminate_child(key).await == Err(AdminError::Busy) {
+            sleep(RETRY_DELAY_MIN).await;
+        }
+    }
+}
+
+/// Returns a turn that repeats a crash, so that the supervisor sees its reason.
+fn crashed_turn(error: ActorProcessingErr) -> TurnFuture {
+    Box::pin(ready(Err(error)))
+}
+
+impl LocalMessage for ChildTurn {}
+
+impl_actor!(EntityChild);
+
+impl PlainActor for EntityChild {
+    type Msg = ChildTurn;
+    type State = Option<EntityActorState>;
     type Arguments = ();
 
     async fn pre_start(
@@ -70,226 +251,20 @@ impl PlainActor for EntityActor {
         _: ActorRef<Self::Msg>,
         (): (),
     ) -> Result<Self::State, ActorProcessingErr> {
-        let actor = self.clone();
-        let barrier = CommitBarrier(Some(Arc::new(move |committed| {
-            let respond = |_| committed.send(()).unwrap_or_default();
-            actor.report(ActorEvent::AwaitsCommit(CallResponder(Box::new(respond))));
-        })));
-        Ok(EntityActorState {
-            instance: self.kind.behavior.instantiate(),
-            links: WatchedLinks::default(),
-            barrier,
-            is_admitted: false,
-        })
+        Ok(None)
     }
 
     async fn handle(
         &self,
         _: ActorRef<Self::Msg>,
-        mut turn: Self::Msg,
+        turn: Self::Msg,
         state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        if !state.is_admitted
-            && let Err(error) = self.kind.admit_state(&turn.address, turn.state.as_ref())
-        {
-            self.kind.failed.increment(1);
-            self.report(ActorEvent::Finished(turn.number, Err(error)));
-            return Ok(());
-        }
-        state.is_admitted = true;
-
-        turn.barrier = state.barrier.clone();
-        // Boxed, so that an idle entity has no memory for it.
-        Box::pin(self.run(turn, state)).await
-    }
-}
-
-impl EntityActor {
-    async fn run(
-        &self,
-        mut turn: Box<EntityTurn>,
-        state: &mut EntityActorState,
-    ) -> Result<(), ActorProcessingErr> {
-        let number = turn.number;
-        let began = TokioClock.now();
-        let limit = self.kind.options.handler_timeout;
-
-        // The turn may have waited for a thread since the host has checked its time limit.
-        if turn.deadline.is_some_and(|deadline| deadline < began) {
-            let outcome = TurnOutcome::interrupted("its owner had no free thread".to_owned());
-            self.report(ActorEvent::Finished(number, Ok(Box::new(outcome))));
-            return Ok(());
-        }
-
-        let calling = CallingTurn {
-            address: turn.address.clone(),
-            callers: std::mem::take(&mut turn.chain),
-            deadline: turn.deadline,
+        let turn = match turn {
+            ChildTurn::New(given) => self.0.begin(given, state.take()),
+            ChildTurn::Begun(turn) => turn,
         };
-        let mut handler = pin!(CALLER.scope(calling, self.outcome(turn, state)));
-        let handler = poll_fn(|cx| {
-            let _watched = self.host.stalls.watch(&self.id.address);
-            handler.as_mut().poll(cx)
-        });
-        let Ok(result) = timeout_at(deadline_after(began, limit).into(), handler).await else {
-            // The error ends the actor, and the report of its exit fails the turn.
-            return Err(
-                format!("the handler has not finished within {}", format_duration(limit)).into()
-            );
-        };
-
-        self.kind.duration.record(TokioClock.now().saturating_duration_since(began));
-        let counter = if result.is_ok() { &self.kind.succeeded } else { &self.kind.failed };
-        counter.increment(1);
-        self.report(ActorEvent::Finished(number, result));
+        *state = Some(turn.await?);
         Ok(())
-    }
-
-    /// Runs the handler of a turn, and derives the labels of a new state.
-    async fn outcome(
-        &self,
-        turn: Box<EntityTurn>,
-        EntityActorState { instance, links, .. }: &mut EntityActorState,
-    ) -> Result<Box<TurnOutcome>, Error> {
-        let behavior = &*self.kind.behavior;
-        let address = &self.id.address;
-        let before = turn.state.clone();
-        let labels = |state| labels_of(behavior, address, state);
-
-        if turn.message.name == RELABEL_REQUEST {
-            let mut outcome = Box::<TurnOutcome>::default();
-            let suspects = wire::decode(&turn.message.body);
-            outcome.actions.suspect_labels = check_labels(suspects.unwrap_or_default())?;
-            outcome.actions.labels = Some(labels(before)?);
-            return Ok(outcome);
-        }
-
-        let mut outcome = TurnCollections::new(&turn).scope(links, instance.handle(*turn)).await?;
-        if outcome.state.is_some() {
-            outcome.actions.labels = Some(match labels(outcome.state.clone()) {
-                // The state is older than its labels, so this request is not at fault. The check of the kind names the entity.
-                Err(_) if labels(before).is_err() => {
-                    unchecked_labels(behavior, address, outcome.state.clone())
-                        .unwrap_or_default()
-                        .into_valid()
-                }
-                labels => labels?,
-            });
-        }
-        note_keepers(self.runtime.system(), &mut outcome.actions);
-        if outcome.actions.deletes {
-            Box::pin(self.runtime.list_keepers_as_host()).await?;
-        }
-        Ok(outcome)
-    }
-
-    fn report(&self, event: ActorEvent) {
-        self.host.push(host::Input::Actor(self.id.clone(), event));
-    }
-
-    /// Adds the actor to its supervisor. Returns its key, and the incarnation of the supervisor.
-    async fn start(
-        &self,
-        spec: ChildSpec,
-        stop: &mut oneshot::Receiver<()>,
-    ) -> Option<(ChildKey, u64)> {
-        let mut failures = 0;
-        while stop.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
-            let incarnation = self.kind.supervisor.incarnation();
-            // The actor of the entity's last activation may still be there.
-            let error = match self.kind.supervisor.start_child(spec.clone()).await {
-                Ok(StartedChild::Running { key, .. }) => return Some((key, incarnation)),
-                Ok(StartedChild::Ignored) => AdminError::Unavailable,
-                Err(error) => error,
-            };
-
-            failures += 1;
-            if failures == START_FAILURES_MAX {
-                self.report(ActorEvent::StartFailed(error.to_string()));
-            }
-            sleep(exponential_delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, failures)).await;
-        }
-        None
-    }
-
-    /// Reports the starts and exits of the actor, until it is gone.
-    async fn follow(&self, handle: &Handle<Box<EntityTurn>>) {
-        let mut last = 0;
-        while let Some(incarnation) = handle.wait_restarted(last).await {
-            self.report(ActorEvent::Started);
-            let reason = handle.wait_exit(incarnation).await;
-            self.kind.failed.increment(1);
-            self.report(match reason {
-                Some(reason @ (ExitReason::Shutdown | ExitReason::Killed)) => {
-                    ActorEvent::Stopped(reason.to_string())
-                }
-                Some(reason) => ActorEvent::Exited(reason.to_string()),
-                None => ActorEvent::Exited("it was restarted".to_owned()),
-            });
-            last = incarnation;
-        }
-        self.report(ActorEvent::Gone);
-    }
-
-    async fn terminate(&self, key: ChildKey, incarnation: u64) {
-        let supervisor = &self.kind.supervisor;
-        while supervisor.incarnation() == incarnation
-            && supervisor.terminate_child(key).await == Err(AdminError::Busy)
-        {
-            sleep(RETRY_DELAY_MIN).await;
-        }
-    }
-}
-
-/// Notes the keepers that get items of a turn. The items of a deleting turn belong to no entity, so that they outlast the deletion.
-fn note_keepers(system: &dyn SystemKind, actions: &mut TurnActions) {
-    for (keeper, message) in actions.messages.iter_mut().filter(|(to, _)| to.is_keeper()) {
-        if actions.deletes {
-            system.detach(message);
-        } else if system.is_item(message) {
-            actions.keepers.insert(keeper.clone());
-        }
-    }
-}
-
-/// Actor of an entity in memory. When this is dropped, the actor leaves its supervisor.
-#[derive(Debug)]
-pub(super) struct EntityWorker {
-    handle: Handle<Box<EntityTurn>>,
-    _stop: oneshot::Sender<()>,
-}
-
-impl EntityWorker {
-    pub(super) fn start(
-        id: ActivationId,
-        kind: Arc<KindRuntime>,
-        host: Arc<ActorReports>,
-        runtime: EntityRuntime,
-    ) -> Option<Self> {
-        let child = id.address.child_id().ok()?;
-        let actor = EntityActor { id, kind, host, runtime };
-        let template = actor.clone();
-        let worker =
-            Worker::unnamed(move || (template.clone(), ())).id(child).shutdown(Shutdown::Brutal);
-        let (spec, handle) = worker.split();
-        let (_stop, mut stop) = oneshot::channel();
-
-        let followed = handle.clone();
-        tokio::spawn(async move {
-            let Some((key, incarnation)) = Box::pin(actor.start(spec, &mut stop)).await else {
-                return;
-            };
-            tokio::select! {
-                biased;
-                _ = stop => Box::pin(actor.terminate(key, incarnation)).await,
-                () = actor.follow(&followed) => {}
-            }
-        });
-        Some(Self { handle, _stop })
-    }
-
-    /// Gives the actor a turn. If the actor has ended, the report of that fails the turn.
-    pub(super) fn run(&self, turn: Box<EntityTurn>) {
-        drop(self.handle.cast(turn));
     }
 }

@@ -61,7 +61,8 @@ mod awaited;
 mod backlog;
 mod calls;
 pub(super) mod clock;
-pub(super) mod commit_queue;
+mod commit_queue;
+pub(super) mod commit_window;
 mod deletion;
 mod entity_commits;
 mod entity_upkeep;
@@ -127,8 +128,8 @@ use suspects::CrashSuspects;
 use wake_queue::WakeQueue;
 
 pub(crate) use kinds::KindSettings;
-pub(crate) use messages::RangePurpose;
 pub(crate) use messages::{ActivationId, ActorEvent, CallResponder, Input, KindReport, Output};
+pub(crate) use messages::{HandlerResult, RangePurpose};
 pub(crate) use processes::KindProcesses;
 
 /// Cause of the failures during an outage.
@@ -206,6 +207,7 @@ pub(crate) struct ShardHost {
 impl ShardHost {
     /// Returns a host without kinds and shards. `clock` is a monotonic time, and the wall clock just before it.
     pub(crate) fn new(config: Config, clock: (Instant, Duration), process: u64) -> Self {
+        let (started, _) = clock;
         Self {
             config,
             process,
@@ -219,7 +221,7 @@ impl ShardHost {
             activations: ActivationTable::default(),
             occupancy: EntityOccupancy::new(config.entities_max),
             calls: FairShares::new(config.calls_max),
-            commits: CommitQueue::default(),
+            commits: CommitQueue::new(started),
             backlog: HostBacklog::default(),
             wakes: WakeQueue::new(config.entities_max),
             large_states: LargeStates::default(),
@@ -399,6 +401,7 @@ impl Machine for ShardHost {
         #[cfg(any(test, feature = "harness"))]
         self.open_reads.note_input(&input);
 
+        self.commits.set_time(now);
         if input.shows_outage() {
             self.last_disturbance = Some(HostDisturbance { seen_at: now, cause: STORE_AWAY });
         }
@@ -408,7 +411,10 @@ impl Machine for ShardHost {
             Input::Clock(at, since_epoch) => self.set_clock(now, (at, since_epoch)),
             Input::OutdatedHost(host) => self.outdated_host = host,
             Input::KeeperNotes(notes) => self.keeper_notes.stored = notes,
-            Input::Store { is_embedded } => self.is_embedded = is_embedded,
+            Input::Store { is_embedded } => {
+                self.is_embedded = is_embedded;
+                self.commits.set_serial(is_embedded);
+            }
             Input::Partitioned(is_partitioned) => self.commits.set_partitioned(is_partitioned),
             Input::WideCommits(takes_them) => self.takes_wide_commits = takes_them,
             Input::Processes(processes) => self.set_processes(now, processes),
@@ -449,6 +455,7 @@ impl Machine for ShardHost {
     }
 
     fn handle_timeout(&mut self, now: Instant) {
+        self.commits.set_time(now);
         while let Some(timer) = self.timers.due(now) {
             match timer {
                 Timer::Acquire => self.shards.allow_request(),
@@ -485,6 +492,7 @@ impl Machine for ShardHost {
     }
 
     fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        self.timers.next().map(|(at, _)| (at, "entities"))
+        let timer = self.timers.next().map(|(at, _)| at);
+        timer.into_iter().chain(self.commits.poll_timeout()).min().map(|at| (at, "entities"))
     }
 }

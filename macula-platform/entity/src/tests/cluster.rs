@@ -36,6 +36,11 @@ impl AccountCluster {
         self.hosts.keys().map(of).collect()
     }
 
+    /// Returns the number of accounts that have handlers in memory. The cluster and the kind of each host hold the probe too.
+    pub(super) fn instances(&self) -> usize {
+        Arc::strong_count(&self.probe) - 1 - self.hosts.len()
+    }
+
     /// Reads an account from the store.
     pub(super) async fn stored(&self, id: &str) -> Account {
         let state = self.caller.stored(&address(id)).await.unwrap().and_then(|stored| stored.state);

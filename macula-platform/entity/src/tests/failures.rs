@@ -227,7 +227,7 @@ async fn expired_entity_leaves_no_row_and_no_actor() {
     assert!(cluster.caller.list("account", "", None, 10).await.unwrap().ids.is_empty());
     sleep(600 * SECOND).await;
     assert_eq!(cluster.memory.rows.lock().keys().next(), None);
-    assert_eq!(cluster.hosts[&11].tree.snapshot().await.len(), 3);
+    assert_eq!(cluster.instances(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use super::activations::ActivationTable;
+use super::commit_window::{COMMITS_MAX, CommitWindow, LARGE_COMMIT_ENTITIES};
 use super::messages::ActivationId;
 use super::occupancy::NumberSequence;
 use super::shards::OwnedShards;
@@ -18,24 +19,6 @@ use crate::rows;
 use crate::rows::projection::ChangeMark;
 use crate::store::StoreCommit;
 
-/// Number of commits in flight from which another one waits until it is large.
-const SMALL_COMMITS_MAX: usize = 2;
-
-/// Number of entities that make a commit large. They fill it, and so share the checks of their fences.
-pub(in crate::proto) const LARGE_COMMIT_ENTITIES: usize = COMMIT_ROWS_MAX;
-
-/// Maximum number of commits in flight.
-pub(in crate::proto) const COMMITS_MAX: usize = 16;
-
-/// Number of commits that may be in flight however slow the store is.
-const COMMITS_MIN: usize = 3;
-
-/// Time in which the store should finish the commits in flight.
-///
-/// Further commits would only wait in the network and at the voters. There they would delay the renewals of leases, and miss
-/// their time limit, which costs a reload of their shards. At the host, the same wait makes callers slow down.
-const COMMIT_DELAY_MAX: Duration = Duration::from_millis(500);
-
 /// Time for which turns are told that the store is full. They add no data meanwhile, so that those which free some can commit.
 const FULL_PAUSE: Duration = Duration::from_secs(2);
 
@@ -45,14 +28,22 @@ pub(super) struct GroupCommit {
     pub(super) epochs: BTreeMap<ShardId, u64>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
+struct SentCommit {
+    group: GroupCommit,
+    sent_at: Instant,
+}
+
+#[derive(Debug)]
 pub(super) struct CommitQueue {
+    /// Time of the host's latest input or timeout. Commits are formed after that, with the outputs.
+    now: Instant,
     ready: VecDeque<ActivationId>,
     /// Entities whose group did not fit into the store. Some of them may fit alone, for instance deletions.
     alone: VecDeque<ActivationId>,
-    in_flight: BTreeMap<u64, GroupCommit>,
-    /// Ends of the latest commits, up to [`COMMIT_DELAY_MAX`] before the last one.
-    ended_at: VecDeque<Instant>,
+    /// Commits by their numbers, so the oldest is first.
+    in_flight: BTreeMap<u64, SentCommit>,
+    window: CommitWindow,
     /// Number of entities in all commits that were sent.
     sent: u64,
     /// Number of entities in the commits in flight.
@@ -64,6 +55,29 @@ pub(super) struct CommitQueue {
 }
 
 impl CommitQueue {
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            now,
+            ready: VecDeque::new(),
+            alone: VecDeque::new(),
+            in_flight: BTreeMap::new(),
+            window: CommitWindow::default(),
+            sent: 0,
+            sending: 0,
+            full_until: None,
+            is_partitioned: false,
+        }
+    }
+
+    pub(super) const fn set_time(&mut self, now: Instant) {
+        self.now = now;
+    }
+
+    /// Notes whether the store writes its commits one after another.
+    pub(super) const fn set_serial(&mut self, is_serial: bool) {
+        self.window.set_serial(is_serial);
+    }
+
     pub(super) const fn set_partitioned(&mut self, is_partitioned: bool) {
         self.is_partitioned = is_partitioned;
     }
@@ -75,7 +89,7 @@ impl CommitQueue {
     /// Returns true if an activation waits for its commit, or for the result of one.
     #[cfg(any(test, feature = "harness"))]
     pub(super) fn contains(&self, number: u64) -> bool {
-        let sent = self.in_flight.values().flat_map(|group| &group.entities);
+        let sent = self.in_flight.values().flat_map(|commit| &commit.group.entities);
         self.ready.iter().chain(&self.alone).chain(sent).any(|id| id.number == number)
     }
 
@@ -110,21 +124,26 @@ impl CommitQueue {
                 let number = numbers.next();
                 self.sent += group.entities.len() as u64;
                 self.sending += group.entities.len();
-                self.in_flight.insert(number, group);
+                self.in_flight.insert(number, SentCommit { group, sent_at: self.now });
                 return Some((number, commit));
             }
         }
         None
     }
 
+    /// Returns the time at which the waiting entities get a commit, although the one in flight has not ended.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        if self.ready.is_empty() {
+            return None;
+        }
+        self.window.alone_until(self.oldest_sent_at()?).filter(|until| self.now < *until)
+    }
+
     /// Removes a commit whose result has come.
     pub(super) fn finish(&mut self, now: Instant, number: u64) -> Option<GroupCommit> {
-        let group = self.in_flight.remove(&number)?;
+        let SentCommit { group, sent_at } = self.in_flight.remove(&number)?;
         self.sending -= group.entities.len();
-
-        self.ended_at.retain(|at| now < *at + COMMIT_DELAY_MAX);
-        self.ended_at.push_front(now);
-        self.ended_at.truncate(COMMITS_MAX);
+        self.window.note_end(now, sent_at);
         Some(group)
     }
 
@@ -160,18 +179,25 @@ impl CommitQueue {
         partition
     }
 
+    fn oldest_sent_at(&self) -> Option<Instant> {
+        self.in_flight.values().next().map(|commit| commit.sent_at)
+    }
+
     fn may_send(&self) -> bool {
         let in_flight = self.in_flight.len();
         if !self.alone.is_empty() {
             return in_flight < COMMITS_MAX;
         }
+        if self.ready.is_empty() {
+            return false;
+        }
+        let Some(sent_at) = self.oldest_sent_at() else { return true };
 
-        // The commit beyond the recent number finds out whether the store can take more.
-        let window = (self.ended_at.len() + 1).clamp(COMMITS_MIN, COMMITS_MAX);
         // Entities of different partitions never share a commit, so waiting would not make it large.
-        let may_be_small = self.is_partitioned || in_flight < SMALL_COMMITS_MAX;
-        let ready_min = if may_be_small { 1 } else { LARGE_COMMIT_ENTITIES };
-        in_flight < window && self.ready.len() >= ready_min
+        let may_be_small =
+            self.is_partitioned || in_flight < self.window.small_commits_max(self.now, sent_at);
+        let is_large = self.ready.len() >= LARGE_COMMIT_ENTITIES;
+        in_flight < self.window.commits_max() && (may_be_small || is_large)
     }
 }
 

@@ -35,6 +35,9 @@ pub(crate) struct ActivationId {
     pub(crate) number: u64,
 }
 
+/// Result of a handler, before the host has checked it.
+pub(crate) type HandlerResult = Result<Box<TurnOutcome>, Error>;
+
 #[derive(Debug)]
 pub(crate) enum ActorEvent {
     Started,
@@ -43,7 +46,7 @@ pub(crate) enum ActorEvent {
     /// The handler waits for the commit of earlier turns. If that fails, the responder is dropped.
     AwaitsCommit(CallResponder),
     /// The turn with this number has ended.
-    Finished(u64, Result<Box<TurnOutcome>, Error>),
+    Finished(u64, HandlerResult),
     /// The actor has ended for this reason, and its supervisor may restart it.
     Exited(String),
     /// As [`Exited`](Self::Exited), because a supervisor or an operator has asked for that.

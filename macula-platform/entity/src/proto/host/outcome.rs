@@ -15,7 +15,7 @@ use super::activation::Activation;
 use super::awaited::{Awaited, Step};
 use super::calls::{ParkedReply, WaitingCall};
 use super::entity_commits::{HandledWork, WaitingReply};
-use super::messages::{ActivationId, ActorEvent, Output};
+use super::messages::{ActivationId, ActorEvent, HandlerResult, Output};
 use super::overflow::NeededSpace;
 use super::quota::QuotaLimit;
 use super::reply_quota::{self, ReplyCharge};
@@ -31,11 +31,7 @@ use crate::rows::record::EntityRecord;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::replies::stored_len;
 use crate::rows::usage;
-use crate::turn::TurnOutcome;
 use crate::wire::{CallAttempt, Response};
-
-/// Result of a handler, before the host has checked it.
-pub(super) type HandlerResult = Result<Box<TurnOutcome>, Error>;
 
 impl ShardHost {
     /// Applies an event of the actor that runs an entity's handlers.
@@ -135,7 +131,7 @@ impl ShardHost {
             _ => TurnChanges::new(activation.record(), facts, outcome),
         });
         let result = checked.map_err(Error::shortened);
-        activation.runner.set_ended(Box::new(EndedTurn { source, result }));
+        activation.runner.set_ended(EndedTurn { source, result });
     }
 
     /// Ends a turn whose handler could not start, or could not read its rows. Its request is handled again.
@@ -193,7 +189,7 @@ impl ShardHost {
         if turn.result.as_ref().is_ok_and(TurnChanges::is_final_deletion) {
             self.end_earlier_calls(address, activation, &mut turn.source);
         }
-        self.end_turn(now, address, activation, *turn, charge);
+        self.end_turn(now, address, activation, turn, charge);
         Step::Done
     }
 

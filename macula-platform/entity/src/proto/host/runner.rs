@@ -51,7 +51,7 @@ pub(super) struct EndedTurn {
 #[derive(Debug)]
 enum CurrentTurn {
     Running { number: u64, source: TurnSource },
-    Ended(Box<EndedTurn>),
+    Ended(EndedTurn),
 }
 
 #[derive(Debug, Default)]
@@ -146,13 +146,13 @@ impl TurnRunner {
     }
 
     /// Makes a turn with a result the current one.
-    pub(super) fn set_ended(&mut self, ended: Box<EndedTurn>) {
+    pub(super) fn set_ended(&mut self, ended: EndedTurn) {
         debug_assert!(self.turn.is_none(), "a turn ends beside another one");
         self.turn = Some(CurrentTurn::Ended(ended));
     }
 
     /// Removes the turn that has ended. A turn whose handler runs stays.
-    pub(super) fn take_ended(&mut self) -> Option<Box<EndedTurn>> {
+    pub(super) fn take_ended(&mut self) -> Option<EndedTurn> {
         match self.turn.take()? {
             CurrentTurn::Ended(ended) => Some(ended),
             running @ CurrentTurn::Running { .. } => {

@@ -8,7 +8,7 @@ use macula_core::settings::ms;
 use super::driver::{HostDriver, address, message, read, record, write};
 use crate::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
 use crate::proto::host::Input;
-use crate::proto::host::commit_queue::{COMMITS_MAX, LARGE_COMMIT_ENTITIES};
+use crate::proto::host::commit_window::{COMMITS_MAX, LARGE_COMMIT_ENTITIES};
 use crate::rows::own::{CallParking, RowActions, TurnWakes};
 use crate::{EntityMessage, EntityStoreError, StoreCommit, TurnOutcome};
 
@@ -82,6 +82,47 @@ fn commits_in_flight_follow_the_speed_of_the_store() {
             host.finish(&number.to_string(), write(1));
         }
         assert_eq!(host.commits.len(), expected, "one commit in {interval_ms} ms");
+    }
+}
+
+/// Returns a host whose last commit has taken a time, and whose next one, that of `a`, has just left.
+fn after_commit_of(took_ms: u64, is_embedded: bool) -> HostDriver {
+    let mut host = HostDriver::new();
+    host.handle(Input::Store { is_embedded });
+    for id in ["earlier", "a", "b", "c"] {
+        host.running(id, &record(1));
+    }
+
+    host.finish("earlier", write(1));
+    host.pass(took_ms);
+    host.committed(Ok(()));
+    assert_eq!(host.finish("a", write(1)), "commit", "a lone write waits");
+    host
+}
+
+#[test]
+fn entities_behind_a_short_commit_share_the_next_one() {
+    let mut host = after_commit_of(9, true);
+    for id in ["b", "c"] {
+        assert_eq!(host.finish(id, write(1)), "");
+    }
+    assert_eq!(host.committed(Ok(())), "done, commit");
+    assert_eq!(host.last_commit().writes.len(), 2);
+}
+
+#[test]
+fn stuck_commit_delays_the_next_one_only_until_it_is_long() {
+    let mut host = after_commit_of(1, true);
+    assert_eq!(host.finish("b", write(1)), "");
+    assert_eq!(host.timeout(), Some(host.now + ms(10)));
+    assert_eq!(host.after(10), "commit");
+}
+
+#[test]
+fn second_commit_leaves_at_once_for_distant_voters_and_for_a_database() {
+    for (took_ms, is_embedded) in [(10, true), (1, false)] {
+        let mut host = after_commit_of(took_ms, is_embedded);
+        assert_eq!(host.finish("b", write(1)), "commit", "after a commit of {took_ms} ms");
     }
 }
 

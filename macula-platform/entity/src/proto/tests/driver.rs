@@ -161,6 +161,11 @@ impl HostDriver {
         self.outputs()
     }
 
+    /// Returns the time of the host's next timeout.
+    pub(super) fn timeout(&self) -> Option<Instant> {
+        self.host.poll_timeout().map(|(at, _)| at)
+    }
+
     /// Advances the time, and handles each timeout when it is due.
     pub(super) fn pass(&mut self, span_ms: u64) -> String {
         self.now += ms(span_ms);

@@ -1,0 +1,108 @@
+//! Actors of entities: tasks, which become children of their supervisor when they crash or are slow.
+
+use macula_core::path::Path;
+use macula_core::settings::{ms, secs};
+use macula_core::supervision::proto::LifecycleChange;
+use macula_core::supervision::{ExitReason, SupervisorHandle, TreeEventKind};
+use macula_platform_raft::harness::until;
+use tokio::time::sleep;
+
+use super::account::{AccountOp, KIND, address, call};
+use super::cluster::{AccountCluster, ClusterSetup};
+use super::failures::slow;
+use crate::{Error, KindOptions};
+
+fn supervisor(cluster: &AccountCluster) -> SupervisorHandle {
+    cluster.hosts[&11].tree.supervisor(&Path::parse(KIND).unwrap()).unwrap()
+}
+
+async fn children(cluster: &AccountCluster) -> Vec<String> {
+    let children = supervisor(cluster).which_children().await.unwrap();
+    children.iter().map(|child| child.id.to_string()).collect()
+}
+
+async fn handler_runs(cluster: &AccountCluster) {
+    until(|| cluster.probe.lock().running.contains(&address("a"))).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn entity_is_a_child_only_from_a_crash_or_a_slow_turn_until_it_leaves_memory() {
+    let options = KindOptions { idle: secs(5), ..KindOptions::default() };
+    let cluster =
+        AccountCluster::start(1, ClusterSetup { options, ..ClusterSetup::default() }).await;
+    let on = |id, op| call(&cluster.caller, id, op);
+
+    on("quick", slow(400, AccountOp::Append(1))).await.unwrap();
+    on("refusing", AccountOp::Fail(1)).await.unwrap_err();
+    on("crashing", AccountOp::Panic(1)).await.unwrap_err();
+    assert_eq!(on("slow", slow(600, AccountOp::Append(1))).await, Ok((1, Some(1))));
+    assert_eq!(cluster.probe.lock().runs, 4, "the child has begun the slow turn again");
+    assert_eq!(children(&cluster).await, ["crashing", "slow"]);
+
+    for id in ["crashing", "slow"] {
+        on(id, AccountOp::Append(2)).await.unwrap();
+    }
+    assert_eq!(cluster.instances(), 4);
+
+    sleep(secs(6)).await;
+    assert_eq!(cluster.instances(), 0);
+    assert!(children(&cluster).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_crash_of_an_entity_is_an_event_of_the_tree_with_its_reason() {
+    let options = KindOptions { handler_timeout: ms(100), ..KindOptions::default() };
+    let cluster =
+        AccountCluster::start(1, ClusterSetup { options, ..ClusterSetup::default() }).await;
+    let mut events = cluster.hosts[&11].tree.events();
+    let mut crash = async |id: &str, op| {
+        call(&cluster.caller, id, op).await.unwrap_err();
+        loop {
+            let event = events.recv().await.unwrap();
+            if let TreeEventKind::Life(LifecycleChange::Exited { reason }) = event.what {
+                assert_eq!(event.path.as_str(), format!("{KIND}/{id}"));
+                return reason;
+            }
+        }
+    };
+
+    let reason = crash("a", AccountOp::Panic(3)).await;
+    assert!(matches!(&reason, ExitReason::Panic { message, .. } if message == "request 3"));
+    let reason = crash("b", slow(200, AccountOp::Read)).await;
+    assert_eq!(reason.to_string(), "error: the handler has not finished within 100ms");
+}
+
+#[tokio::test(start_paused = true)]
+async fn operator_kills_a_handler_that_hangs() {
+    let cluster = AccountCluster::of(1).await;
+    let kill = async {
+        while children(&cluster).await.is_empty() {
+            sleep(ms(100)).await;
+        }
+        supervisor(&cluster).kill_child("a").await.unwrap();
+    };
+
+    let hanging = call(&cluster.caller, "a", slow(20_000, AccountOp::Append(1)));
+    let (result, ()) = tokio::join!(hanging, kill);
+    assert_eq!(result, Err(Error::Failed("the actor of account/a has ended: killed".to_owned())));
+    assert_eq!(call(&cluster.caller, "a", AccountOp::Append(2)).await, Ok((1, Some(2))));
+    assert_eq!(cluster.probe.lock().overlaps, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_of_a_kind_drops_all_its_handlers_first() {
+    let cluster = AccountCluster::of(1).await;
+    call(&cluster.caller, "idle", AccountOp::Read).await.unwrap();
+    let restart = async {
+        handler_runs(&cluster).await;
+        cluster.hosts[&11].tree.handle().restart_running(KIND).await.unwrap();
+        assert_eq!(cluster.instances(), 0);
+    };
+
+    let running = call(&cluster.caller, "a", slow(400, AccountOp::Append(1)));
+    let (result, ()) = tokio::join!(running, restart);
+    assert_eq!(result, Err(Error::Failed("the actor of account/a has ended: shutdown".to_owned())));
+    for id in ["a", "idle"] {
+        assert_eq!(call(&cluster.caller, id, AccountOp::Append(2)).await, Ok((1, Some(2))));
+    }
+}

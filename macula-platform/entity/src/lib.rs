@@ -124,7 +124,7 @@ pub use {
     operator::unhosted_call::UnhostedCall,
     projection::{EncodedChange, LogLocation, Projection, ProjectionHandler},
     projections::projection_workers,
-    rows::own::{CallParking, OwnRows, RowActions, TurnWakes},
+    rows::own::{CallParking, CommitHook, OwnRows, RowActions, TurnWakes},
     state_version::VersionedState,
     system_access::SystemAccess,
     system_kind::{

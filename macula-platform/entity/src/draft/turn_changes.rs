@@ -18,7 +18,7 @@ use crate::label_value::{EntityLabels, StateLabels};
 use crate::limits::{
     COLLECTIONS_MAX, MESSAGES_MAX, RECORD_LEN_MAX, REMINDERS_MAX, REQUEST_LEN_MAX,
 };
-use crate::rows::own::{RowActions, RowWrite, TurnWakes};
+use crate::rows::own::{CommitHook, RowActions, RowWrite, TurnWakes};
 use crate::rows::record::inventory::JournalPhase;
 use crate::rows::record::{EntityRecord, ReminderEntry, advance_reminder, data_len};
 use crate::rows::usage::{self, signed};
@@ -104,6 +104,7 @@ pub(crate) enum JournalProgress {
 #[derive(Debug)]
 pub(crate) struct TurnEffects {
     pub(crate) publications: Vec<(String, Bytes)>,
+    pub(crate) on_commit: Option<CommitHook>,
     /// Number of the messages behind its own that the turn has handled too.
     pub(crate) further_handled: usize,
 }
@@ -256,6 +257,7 @@ impl TurnChanges {
         debug_assert!(self.journal.iter().all(Vec::is_empty), "the journal is not written");
         let TurnOutcome { state, actions, .. } = *self.outcome;
         let further_handled = actions.rows.as_ref().map_or(0, |own| own.further_handled);
+        let on_commit = actions.rows.as_ref().and_then(|own| own.on_commit.clone());
 
         for keeper in &actions.keepers {
             draft.record_mut().note_keeper(keeper.id());
@@ -299,7 +301,7 @@ impl TurnChanges {
             draft.record_mut().expires_ms = expires_ms;
         }
 
-        TurnEffects { publications: actions.publications, further_handled }
+        TurnEffects { publications: actions.publications, on_commit, further_handled }
     }
 }
 

@@ -230,7 +230,14 @@ pub struct RowActions {
     pub is_wide: bool,
     /// Number of the first [further messages](crate::EntityTurn::further_messages) that the turn has handled too.
     pub further_handled: usize,
+    /// Function that the host calls once the changes of the turn are committed.
+    pub on_commit: Option<CommitHook>,
 }
+
+/// Short function that waits for a commit, such as one that logs its changes. After a failed commit, it is only dropped.
+#[derive(derive_more::Debug, Clone)]
+#[debug("CommitHook")]
+pub struct CommitHook(pub Arc<dyn Fn() + Send + Sync>);
 
 /// Calls that a turn parks or wakes. A woken call runs another turn, so its reply shows the change that has woken it.
 #[derive(Debug, Clone, Default)]
@@ -239,6 +246,8 @@ pub struct TurnWakes {
     pub parking: Option<CallParking>,
     /// Signals whose calls run again.
     pub signals: Vec<u64>,
+    /// Signals whose calls end their wait. Such a call gets the reply of its last turn, which does not wait for this one's commit.
+    pub releases: Vec<u64>,
     /// True if the longest parked call that [takes any wake](CallParking::takes_any) runs again.
     pub wakes_one: bool,
 }

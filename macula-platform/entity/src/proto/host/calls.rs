@@ -163,6 +163,11 @@ impl EntityCalls {
         }
     }
 
+    /// Removes a parked call whose wait a turn ends.
+    pub(super) fn pop_released(&mut self, wakes: &TurnWakes) -> Option<ParkedCall> {
+        self.take_parked(|parked| wakes.releases.contains(&parked.parking.signal))
+    }
+
     /// Removes a parked call whose wait is over.
     pub(super) fn pop_waited(&mut self, now: Instant) -> Option<ParkedCall> {
         self.take_parked(|parked| parked.until <= now)

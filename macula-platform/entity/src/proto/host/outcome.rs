@@ -15,7 +15,7 @@ use super::activation::Activation;
 use super::awaited::{Awaited, Step};
 use super::calls::{ParkedReply, WaitingCall};
 use super::entity_commits::{HandledWork, WaitingReply};
-use super::messages::{ActivationId, ActorEvent, HandlerResult, Output};
+use super::messages::{ActivationId, ActorEvent, CallResponder, HandlerResult, Output};
 use super::overflow::NeededSpace;
 use super::quota::QuotaLimit;
 use super::reply_quota::{self, ReplyCharge};
@@ -27,6 +27,7 @@ use crate::draft::turn_changes::{JournalProgress, TurnCause, TurnChanges, TurnFa
 use crate::error::Error;
 use crate::limits::millis;
 use crate::rows;
+use crate::rows::own::CommitHook;
 use crate::rows::record::EntityRecord;
 use crate::rows::record::failures::EntityWork;
 use crate::rows::record::replies::stored_len;
@@ -43,10 +44,7 @@ impl ShardHost {
                 host.set_problem(now, address, format!("its actor does not start: {reason}"));
             }
             // The barrier is the responder of a handler that waits until the changes of all earlier turns are committed.
-            ActorEvent::AwaitsCommit(barrier) => match activation.newest_effects() {
-                Some(effects) => effects.barriers.push(barrier),
-                None => host.outputs.push_back(Output::Respond(barrier, Response::Accepted)),
-            },
+            ActorEvent::AwaitsCommit(barrier) => host.await_commit(activation, barrier),
             ActorEvent::Finished(number, result) => {
                 // The report of the actor's exit may have come first, and has then ended that turn.
                 if activation.runner.running() == Some(number)
@@ -268,6 +266,9 @@ impl ShardHost {
 
         // The turn wakes other calls before its own one is parked, so that it cannot wake itself.
         let wakes = result.as_mut().map(TurnChanges::take_wakes).unwrap_or_default();
+        while let Some(released) = activation.calls.pop_released(&wakes) {
+            self.reply_to_parked(address, activation, released);
+        }
         activation.calls.wake(&wakes);
 
         match (source, result) {
@@ -400,6 +401,14 @@ impl ShardHost {
         }
     }
 
+    /// Responds to a barrier once all changes so far are committed. A failed commit drops the barrier.
+    fn await_commit(&mut self, activation: &mut Activation, barrier: CallResponder) {
+        match activation.newest_effects() {
+            Some(effects) => effects.barriers.push(barrier),
+            None => self.outputs.push_back(Output::Respond(barrier, Response::Accepted)),
+        }
+    }
+
     /// Adds the changes of a turn to the draft, and does the parts of the turn that are no rows.
     fn apply(
         &mut self,
@@ -426,6 +435,9 @@ impl ShardHost {
             deletion::begin(address, activation, &self.keeper_notes, wall_ms);
         }
 
+        if let Some(CommitHook(hook)) = effects.on_commit {
+            self.await_commit(activation, CallResponder(Box::new(move |_accepted| hook())));
+        }
         for (topic, body) in effects.publications {
             match activation.newest_effects() {
                 Some(waiting) => waiting.publications.push((topic, body)),

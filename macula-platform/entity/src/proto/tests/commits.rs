@@ -204,6 +204,17 @@ fn reply_of_a_parked_call_waits_for_its_time_and_its_commit() {
 }
 
 #[test]
+fn reply_of_a_released_call_does_not_wait_for_the_commit_of_the_releasing_turn() {
+    let mut host = parked(read());
+    assert_eq!(host.call("a"), "run a call");
+
+    let mut outcome = write(2);
+    let wakes = TurnWakes { releases: vec![7], ..TurnWakes::default() };
+    outcome.actions.rows = Some(Box::new(RowActions { wakes, ..RowActions::default() }));
+    assert_eq!(host.finish("a", outcome), "done, commit");
+}
+
+#[test]
 fn parked_call_learns_that_a_full_store_has_refused_its_changes() {
     let mut host = parked(write(2));
     let full = EntityStoreError::Full("no space".to_owned());

@@ -9,14 +9,14 @@ use macula_core::machine::Machine as _;
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
-    EntityBehavior, EntityInstance, EntityRuntime, EntityRuntimeInternals as _, EntityTurn, Error,
+    CommitHook, EntityBehavior, EntityInstance, EntityRuntime, EntityRuntimeInternals as _, EntityTurn, Error,
     OwnRows, RowActions, TurnOutcome,
 };
 
 use crate::arrival;
 use crate::batch::JobBatchSize;
 use crate::owner::{
-    Event, Input, Output, QueueCommit, QueueOwner, QueueRequest, QueueRows, TableRange,
+    Event, Input, JobNotice, Output, QueueCommit, QueueOwner, QueueRequest, QueueRows, TableRange,
 };
 use crate::queue_kind::QUEUE_KIND;
 use crate::rows::{decode, encode};
@@ -136,6 +136,7 @@ impl QueueInstance {
             freed_len: commit.freed_len,
             needs_space: commit.needs_space,
             wakes: commit.wakes,
+            on_commit: log_hook(commit.notices),
             is_wide,
             further_handled,
             ..rows.into_actions()
@@ -196,6 +197,14 @@ fn add_further_jobs(
         count += 1;
     }
     count
+}
+
+/// Returns the hook that logs the notices of a commit, if it has any.
+fn log_hook(notices: Vec<JobNotice>) -> Option<CommitHook> {
+    if notices.is_empty() {
+        return None;
+    }
+    Some(CommitHook(Arc::new(move || notices.iter().for_each(JobNotice::log))))
 }
 
 async fn read_rows(rows: &mut OwnRows, keys: Vec<String>) -> Result<Event, Error> {

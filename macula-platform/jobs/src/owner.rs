@@ -52,6 +52,7 @@ mod lifecycle;
 mod lookup;
 mod losses;
 mod moves;
+mod notices;
 mod operation;
 mod passes;
 mod rebuild;
@@ -85,6 +86,7 @@ use crate::wire::Request;
 use cache::KeyRowCache;
 use declaration::DeclarationTimes;
 use follow_up::FollowUp;
+pub(crate) use notices::JobNotice;
 use operation::QueueOperation;
 use standby::StandbyWorkers;
 use step::{StepProgress, StepRunner, StepStop};
@@ -154,6 +156,7 @@ pub(crate) struct QueueCommit {
     /// True if the commit must leave the reserve of a full store to the workers.
     pub(crate) needs_space: bool,
     pub(crate) wakes: TurnWakes,
+    pub(crate) notices: Vec<JobNotice>,
 }
 
 pub(crate) struct QueueOwner {
@@ -596,7 +599,7 @@ impl QueueOwner {
         }
 
         let is_stored = txn.is_stored();
-        let FinishedTxn { mut record, window, writes, actions, wakes, tally } = txn.finish();
+        let FinishedTxn { mut record, window, writes, actions, wakes, notices, tally } = txn.finish();
         let mut added_len = tally.added_len;
         if !writes.is_empty() {
             // Invariant 5 of a request: changed rows need a changed state.
@@ -622,6 +625,7 @@ impl QueueOwner {
             freed_len: tally.freed_len,
             needs_space: tally.needs_space,
             wakes,
+            notices,
         }));
         self.phase = OwnerPhase::Cached { state, record, window };
         Ok(())

@@ -24,6 +24,7 @@ use super::inheritance;
 use super::lifecycle::{dead_letter, finish};
 use super::losses;
 use super::moves::prefetch_keys;
+use super::notices::JobNotice;
 use super::standby::{PullArrival, PullRivals};
 use super::step::{OwnerStep, StepProgress, StepStop, TxnReader};
 use super::txn::QueueTxn;
@@ -374,15 +375,13 @@ fn count_loss(
     }
     let losses = job.failures.losses;
     let is_suspect = job.is_suspect();
-    tracing::warn!(
-        job = rows::job_id(txn.name(), claim.job),
+    txn.notices.push(JobNotice::TakenBack {
+        job: rows::job_id(txn.name(), claim.job),
         attempt,
-        worker = pull.worker,
+        worker: pull.worker,
         losses,
-        losses_max = LOSSES_MAX,
         is_suspect,
-        "took back a job, because its worker was silent for a whole lease"
-    );
+    });
 
     offer_again(txn, claim, losses::LOST)
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use macula_platform_entity::{EntityMessage, Error};
 
 use super::follow_up::{FreeOnce, FreeUnique, JoinKey, LeaveKey, SetAside};
+use super::notices::JobNotice;
 use super::retention;
 use super::txn::QueueTxn;
 use crate::encoding::encode_report;
@@ -133,13 +134,12 @@ pub(super) fn end(txn: &mut QueueTxn, state: JobState, mut job: JobEntry, end: J
 /// Ends a job as a dead letter, and reports its last error.
 pub(super) fn dead_letter(txn: &mut QueueTxn, mut job: JobEntry) -> Result<(), Error> {
     job.failures.is_reported = report(txn, &job, None)? == ReportOutcome::Sent;
-    tracing::warn!(
-        job = rows::job_id(txn.name(), job.id),
-        failures = job.failures.errors,
-        losses = job.failures.losses,
-        error = job.failures.last_error,
-        "gave up a job, which is now a dead letter"
-    );
+    txn.notices.push(JobNotice::GivenUp {
+        job: rows::job_id(txn.name(), job.id),
+        failures: job.failures.errors,
+        losses: job.failures.losses,
+        error: job.failures.last_error.clone(),
+    });
 
     release(txn, job.key.clone());
     txn.follow_up(SetAside { job, delay_ms: None });

@@ -15,6 +15,7 @@ use macula_platform_entity::{
 use serde::Serialize;
 
 use super::follow_up::{FollowUp, PagePass};
+use super::notices::JobNotice;
 use super::sections::{self, ReadySection, serial_of};
 use super::view::{QueueRows, WrittenRows};
 use super::window::{AppendedRow, NextJob, ReadyWindow, WindowJob};
@@ -45,6 +46,7 @@ pub(super) struct QueueTxn {
     pub(super) unindexed: Option<UnindexedJobs>,
     /// Parked calls that the request wakes, and its own wait. The signal of a worker is its id.
     pub(super) wakes: TurnWakes,
+    pub(super) notices: Vec<JobNotice>,
     facts: RequestFacts,
     writes: WrittenRows,
     follow_ups: VecDeque<FollowUp>,
@@ -94,6 +96,7 @@ pub(super) struct FinishedTxn {
     pub(super) writes: QueueRows,
     pub(super) actions: TurnActions,
     pub(super) wakes: TurnWakes,
+    pub(super) notices: Vec<JobNotice>,
     pub(super) tally: CommitTally,
 }
 
@@ -164,6 +167,7 @@ impl QueueTxn {
             results: UnwrittenResults::default(),
             unindexed: None,
             wakes: TurnWakes::default(),
+            notices: Vec::new(),
             writes: WrittenRows::default(),
             follow_ups: VecDeque::new(),
             actions: TurnActions::of_keeper(facts.is_wide),
@@ -181,8 +185,8 @@ impl QueueTxn {
         );
         debug_assert!(self.results.jobs.is_empty(), "a request has left results unwritten");
 
-        let Self { record, window, writes, actions, wakes, tally, .. } = self;
-        FinishedTxn { record, window, writes: writes.into_rows(), actions, wakes, tally }
+        let Self { record, window, writes, actions, wakes, notices, tally, .. } = self;
+        FinishedTxn { record, window, writes: writes.into_rows(), actions, wakes, notices, tally }
     }
 
     pub(super) fn name(&self) -> &str {

@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{HOUR, JobCluster, MS, SECOND, fixed, queue, setup};
+use super::log::{assert_logged, start_log};
 use super::program::{Step, Submission, Task, peak, slow, task, wall_ms};
 use crate::limits::{ERROR_LEN_MAX, JOB_LEN_MAX, RUNNING_MAX, SCHEDULES_MAX};
 use crate::rows::encode;
@@ -212,6 +213,27 @@ async fn worker_that_stops_gives_back_the_jobs_of_deferred_results() {
     let (mut cluster, node) = with_refused_report(queue()).await;
     cluster.stop_worker(node).await;
     assert_eq!(cluster.until(|_| true).await.running, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letter_is_logged_once_although_a_full_store_refuses_its_result() {
+    start_log();
+    let (mut cluster, _) = JobCluster::of(queue().attempts_max(1)).await;
+    cluster.host_orders().await;
+    cluster.queue.pause().await.unwrap();
+    // The report repeats the job, and the dead letter keeps it.
+    let job = padded(task(0, &[Step::Fail]), 20_000);
+    Submission::of(job).place(&cluster.jobs, "a").await.unwrap();
+    cluster.until(|it| it.ready == 1).await;
+
+    leave_space(&cluster, 3_000);
+    cluster.queue.resume().await.unwrap();
+    sleep(10 * SECOND).await;
+    assert_eq!(cluster.until(|it| it.running == 1).await.dead, 0);
+
+    *cluster.nodes.memory.quota.lock() = None;
+    cluster.ends_with(0, 1).await;
+    assert_logged(&["gave up a job"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,8 +2,8 @@
 //!
 //! A *claim* is a worker's right to a job, and has the *serial* of the pull that gets it. A *pull* names the claims that the worker
 //! holds, brings results, and asks for jobs. A *reserved* job was claimed for a pull before that pull ran. The *rivals* are the
-//! other workers with free slots. A *parked* pull waits at the host until it is woken. The *window* is the first ready rows, in
-//! memory, and a *flush* writes and refills it. A *wide* request may write more rows than usual.
+//! other workers with free slots. A *parked* pull waits at the host until it is woken, and soon becomes *stale*. The *window* is
+//! the first ready rows, in memory, and a *flush* writes and refills it. A *wide* request may write more rows than usual.
 //!
 //! A *loss* is an attempt whose worker has gone silent, and a *lapse* one that the worker has cancelled at the end of its lease. A
 //! *suspect* is a job whose losses may be crashes. A job is *revoked* if it is cancelled or its entity is deleted.
@@ -151,8 +151,8 @@ impl PullOperation {
                 };
                 chosen.truncate(chosen.iter().position(has_losses).unwrap_or(count));
             }
-            // The worker has sent a later pull, and ignores this reply.
-            PullArrival::Replaced => chosen.clear(),
+            // The jobs are for the next pull. The worker has already sent that, or has to show that it lives.
+            PullArrival::Replaced | PullArrival::Stale => chosen.clear(),
         }
         PullStage::Claim { chosen, reply_len }
     }

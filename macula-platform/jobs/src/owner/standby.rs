@@ -4,6 +4,10 @@
 //! parked pulls. Such a pull runs again, needs no write, and replies with that commit. The claims of a worker without a parked
 //! pull are for its next one. A pull that chooses its own jobs leaves the other workers their share.
 //!
+//! The owner cannot tell whether a reply arrives, so the jobs for a worker that has crashed come back only with its lease. A pull
+//! shows that its worker lives, but only while it is *fresh*. After that, the commit *releases* the parked pull without a job, and
+//! reserves for the next one. A worker that lives sends that pull during the commit. The reservation of a dead one soon ends.
+//!
 //! A worker is on *standby* while the owner remembers its free slots. A *pull* is the request of a worker, numbered by its
 //! *serial*. A *parked* pull waits at the host until it is woken. A worker *rests*, and sends no pulls, while the queue is idle. A
 //! transaction is *flushed* once its ready jobs have rows in the *window*, the first ready rows in memory.
@@ -16,6 +20,7 @@
 //!    parked only while it has no claims. So no worker can know of that job, and no attempt counts.
 //! 4. While a job can start, each request wakes one parked pull with free slots, and parks none.
 //! 5. Only a change raises the signal of a worker, which is its id. Otherwise parked calls would wake each other without an end.
+//! 6. A parked pull gets a claim only while it is fresh.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BinaryHeap};
@@ -36,6 +41,9 @@ use crate::wire::{JobPull, check_lease};
 
 /// Maximum number of workers on standby. Further ones get the jobs for which these have no slots.
 const STANDBY_MAX: usize = 1_024;
+
+/// Time after its arrival for which a pull is fresh. So a worker makes at most one further request in this time.
+const FRESH_TIME: Duration = Duration::from_millis(50);
 
 /// Time after which the next request ends a reservation. While claims exist, the reminder makes a request in each second.
 const RESERVATION_TTL: Duration = Duration::from_millis(250);
@@ -88,8 +96,10 @@ struct JobReservation {
 pub(super) enum PullArrival {
     #[default]
     Sent,
-    /// The pull was parked, so its worker may have ended meanwhile.
+    /// The pull was parked, and is still fresh. Its worker may have ended in that short time.
     Woken,
+    /// The pull was parked for longer, so its worker has to pull again for a job.
+    Stale,
     /// A later pull of the worker has arrived, so the worker ignores the reply.
     Replaced,
 }
@@ -123,6 +133,10 @@ impl PullRivals {
 
     /// Returns the time for which a worker leaves the other ready jobs to its rivals.
     pub(super) fn pause(self) -> Option<Duration> {
+        // A stale pull has not taken its own share.
+        if self.arrival == PullArrival::Stale {
+            return None;
+        }
         self.waking.or_else(|| (self.count > 0).then_some(RIVAL_TIME))
     }
 }
@@ -170,8 +184,12 @@ impl StandbyWorkers {
                 {
                     worker.reservation = Some(reservation);
                 }
-                // A worker also repeats a pull that a quota has refused.
-                if known.parked_until.is_some() { PullArrival::Woken } else { PullArrival::Sent }
+                match known.parked_until {
+                    // A worker also repeats a pull that a quota has refused.
+                    None => PullArrival::Sent,
+                    Some(_) if known.is_fresh(now) => PullArrival::Woken,
+                    Some(_) => PullArrival::Stale,
+                }
             }
             Ordering::Greater => {
                 // The replaced pull leaves the host with its next turn.
@@ -306,6 +324,10 @@ impl StandbyWorker {
         self.parked_until.is_some_and(|until| now < until)
     }
 
+    fn is_fresh(&self, now: Instant) -> bool {
+        now < self.pulled_at + FRESH_TIME
+    }
+
     fn reserved_len(&self) -> usize {
         self.reservation.map_or(0, |reservation| reservation.len)
     }
@@ -314,17 +336,22 @@ impl StandbyWorker {
         claims < self.slots && self.reserved_len() < BATCH_LEN
     }
 
-    /// Claims a job for the parked pull, or else for the next one.
+    /// Claims a job for the parked pull if that is fresh, or else for the next one.
     fn reserve(&mut self, txn: &mut QueueTxn, id: u64, next: NextJob, now: Instant) {
-        let serial = if self.is_parked(now) { self.serial } else { self.serial + 1 };
+        let takes_job = self.is_parked(now) && self.is_fresh(now);
+        let serial = if takes_job { self.serial } else { self.serial + 1 };
         let reservation =
             self.reservation.get_or_insert(JobReservation { serial, at: now, len: 0 });
         let claim = JobClaim { row: next.row, job: next.job, serial: reservation.serial };
 
         reservation.len += txn.window.find(claim.row, claim.job).map_or(0, JobEntry::encoded_len);
         txn.window.set_claimed(claim, true);
-        if txn.wakes.signals.last() != Some(&id) {
-            txn.wakes.signals.push(id);
+
+        // The parked pull either runs again and finds the claim, or ends so that the worker sends the next one.
+        let TurnWakes { signals, releases, .. } = &mut txn.wakes;
+        let workers = if claim.serial == self.serial { signals } else { releases };
+        if workers.last() != Some(&id) {
+            workers.push(id);
         }
 
         // The record gets all that the pull would write.

@@ -85,7 +85,10 @@ impl QueueDefect {
             outcome.reply = encode(&reply);
         }
         match (self, &mut outcome.actions.rows) {
-            (Self::LosesSignals, Some(rows)) => rows.wakes.signals.clear(),
+            (Self::LosesSignals, Some(rows)) => {
+                rows.wakes.signals.clear();
+                rows.wakes.releases.clear();
+            }
             (Self::LosesWakes, Some(rows)) => rows.wakes.wakes_one = false,
             _ => {}
         }

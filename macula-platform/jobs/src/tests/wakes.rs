@@ -6,14 +6,21 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{JobCluster, MS, SECOND, queue};
+use super::outages::{self, WORKER};
 use super::program::{Step, Task, slow, task};
 use crate::client::address;
 use crate::rows::decode;
 use crate::wire::{JobPull, PullReply, Request, TIMEOUT};
-use crate::{Job as _, JobsInternals as _, Queue};
+use crate::{Enqueue, Job as _, JobsInternals as _, Queue};
 
 /// Time in which a wake has to take effect. A worker that misses one pulls again much later.
 pub(super) const WAKE_TIME: Duration = Duration::from_millis(100);
+
+/// Time after which a pull is parked and still fresh.
+const MOMENT: Duration = Duration::from_millis(30);
+
+/// Options of a job that its enqueue reserves, and of one that only a pull can claim.
+const JOB_OPTIONS: [fn(Enqueue) -> Enqueue; 2] = [|job| job, |job| job.unique("a")];
 
 /// Ends the rest of the workers with a job. Then their pulls wait for a few seconds.
 pub(super) async fn end_rest(cluster: &JobCluster) {
@@ -40,20 +47,54 @@ async fn pull(cluster: &JobCluster, pull: JobPull) -> PullReply {
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_job_takes_two_requests() {
+async fn single_job_takes_two_requests_and_three_after_a_pause() {
+    for (pause, count) in [(Duration::ZERO, 2), (WAKE_TIME, 3)] {
+        let (cluster, _) = JobCluster::of(Queue::new()).await;
+        let mut pulls = BTreeSet::new();
+        take_requests(&cluster, &mut pulls);
+        end_rest(&cluster).await;
+
+        for (token, options) in (1..=11).zip(JOB_OPTIONS.into_iter().cycle()) {
+            sleep(pause).await;
+            options(cluster.jobs.enqueue(&task(token, &[]))).await.unwrap();
+            while cluster.snapshot().await.record.done <= token {
+                sleep(MS).await;
+            }
+
+            // The first job follows the pause of `end_rest`.
+            let requests = take_requests(&cluster, &mut pulls);
+            assert!(token == 1 || requests == count, "job {token} has taken {requests} requests");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pull_after_a_stale_one_arrives_during_the_commit_of_its_job() {
     let (cluster, _) = JobCluster::of(Queue::new()).await;
     let mut pulls = BTreeSet::new();
     take_requests(&cluster, &mut pulls);
     end_rest(&cluster).await;
     take_requests(&cluster, &mut pulls);
 
-    for token in 1..=10 {
-        let enqueue = cluster.jobs.enqueue(&task(token, &[]));
-        let enqueue = if token % 2 == 0 { enqueue } else { enqueue.unique("a") };
-        enqueue.await.unwrap();
-        sleep(WAKE_TIME).await;
-        assert_eq!(cluster.snapshot().await.record.done, 1 + token);
-        assert_eq!(take_requests(&cluster, &mut pulls), 2, "job {token}");
+    cluster.nodes.rates.lock().commit_delay = 4 * WAKE_TIME;
+    let enqueue = cluster.jobs.enqueue(&task(1, &[])).into_future();
+    timeout(WAKE_TIME, enqueue).await.expect_err("the commit is not delayed");
+    assert_eq!(take_requests(&cluster, &mut pulls), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_does_not_wait_for_the_lease_of_a_node_that_has_died_during_its_pull() {
+    for options in JOB_OPTIONS {
+        let mut cluster = outages::start().await;
+        end_rest(&cluster).await;
+        cluster.nodes.world.cut(WORKER);
+        cluster.kill(WORKER);
+
+        options(cluster.jobs.enqueue(&task(1, &[]))).await.unwrap();
+        cluster.work(cluster.owner().await, queue()).await;
+        let done = timeout(2 * SECOND, cluster.until(|it| it.done == 2)).await;
+        done.expect("the job waits for a lease");
+        assert_eq!(cluster.runs(|run| run.attempt), [1, 1]);
     }
 }
 
@@ -132,7 +173,7 @@ async fn worker_that_is_killed_withdraws_its_waiting_pull() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_for_the_waiting_pull_of_a_dead_worker_returns_and_meets_no_second_one() {
+async fn job_for_the_fresh_pull_of_a_dead_worker_returns_and_meets_no_second_one() {
     let limited = || queue().attempts_max(1);
     let (mut cluster, node) = JobCluster::of(limited()).await;
     cluster.stop_worker(node).await;
@@ -146,7 +187,7 @@ async fn job_for_the_waiting_pull_of_a_dead_worker_returns_and_meets_no_second_o
     };
 
     let enqueue = async {
-        sleep(WAKE_TIME).await;
+        sleep(MOMENT).await;
         cluster.jobs.enqueue(&task(0, &[Step::Succeed])).await.unwrap();
     };
     let (reply, ()) = tokio::join!(pull(&cluster, waiting(1, 1)), enqueue);

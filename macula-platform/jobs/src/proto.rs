@@ -79,6 +79,9 @@ pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time in which a worker without claims tells the owner of its stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// Time after a pull with free slots in which a stop still gives back the jobs that this pull may have got.
+const GIVE_BACK_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Input of a worker. A reply is `None` if its request has failed.
 #[derive(Debug)]
 pub(crate) enum Input {
@@ -222,6 +225,8 @@ pub(crate) struct JobPuller {
     renewed_at: Option<Instant>,
     /// Number of the claims that the owner has for this worker, as of that reply.
     open_claims: usize,
+    /// Time at which the first pull with free slots since that reply was sent.
+    unanswered_since: Option<Instant>,
     running: BTreeMap<JobClaim, ClaimState>,
     results: BTreeMap<JobClaim, AttemptEnd>,
     deferred: DeferredResults,
@@ -290,10 +295,9 @@ impl JobPuller {
 
     /// Returns true if the owner may have claims of this worker, for which a stop waits.
     fn may_have_claims(&self) -> bool {
-        // A pull without a reply may have got claims. A stop waits for them, unless the owner seems to be out of reach.
-        let lacks_reply = matches!(self.progress, PullProgress::InFlight(_) | PullProgress::Failed);
-        let expects_reply = self.serial == 1 || self.timers.get(Timer::Lease).is_some();
-        self.has_claims() || (lacks_reply && expects_reply)
+        // The first pull does not wait. So no other one replaces it, and only its reply lets the worker give its jobs back.
+        let awaits_first_reply = self.serial == 1 && self.unanswered_since.is_some();
+        self.has_claims() || awaits_first_reply
     }
 
     fn stop(&mut self, now: Instant) {
@@ -307,9 +311,15 @@ impl JobPuller {
     /// Ends the stop of a worker without claims, as soon as the owner knows of it.
     fn leave(&mut self, now: Instant) {
         if !self.is_on_standby(now) {
-            self.outputs.push_back(Output::Stopped);
-        } else if let Some(until) = self.timers.get(Timer::Stop) {
-            self.timers.set(Timer::Stop, until.min(now + LEAVE_TIMEOUT));
+            return self.outputs.push_back(Output::Stopped);
+        }
+
+        // The last pull gives back what a waiting one has got, and needs no reply for that. An older pull without a reply has
+        // become too stale for jobs, or its owner is out of reach.
+        let given_back_by = self.unanswered_since.map_or(now, |since| since + GIVE_BACK_TIMEOUT);
+        let leave_at = given_back_by.max(now + LEAVE_TIMEOUT);
+        if let Some(until) = self.timers.get(Timer::Stop) {
+            self.timers.set(Timer::Stop, until.min(leave_at));
         }
     }
 
@@ -410,10 +420,6 @@ impl JobPuller {
         if !self.needs_pull(now) {
             return;
         }
-        // A rest stands for pulls with a reply, so a stop waits for the next one. No claim exists that this could prolong.
-        if matches!(self.progress, PullProgress::Answered(_)) && !self.has_work() {
-            self.extend_lease(now + self.safe_time());
-        }
 
         let mut pull = self.describe();
         let wait = self.allowed_wait(now, &pull);
@@ -428,6 +434,9 @@ impl JobPuller {
 
         let claims = pull.held.len() + pull.results.len();
         self.serial = pull.serial;
+        if pull.slots > 0 {
+            self.unanswered_since.get_or_insert(now);
+        }
         let sent = SentPull { at: now, wait, claims, load: self.load() };
         self.progress = PullProgress::InFlight(sent);
         self.outputs.push_back(Output::Pull(pull, time_limit.max(self.lease / 5)));
@@ -447,6 +456,7 @@ impl JobPuller {
             return self.timers.set(Timer::Pull, now + RETRY_DELAY);
         };
         self.progress = PullProgress::Answered(sent);
+        self.unanswered_since = None;
         let has_changed = sent.load != self.load();
 
         // The owner still has each claim that the pull has named and the reply has not closed.

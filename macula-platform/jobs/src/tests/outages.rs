@@ -4,12 +4,13 @@ use macula_core::random::SeededRng;
 use macula_platform_entity::SystemAccess;
 use macula_platform_entity::harness::host_faults::ALL_OPERATIONS;
 use macula_platform_entity::harness::{millis, pick};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::audit::require;
-use super::cluster::{HOUR, JobCluster, SECOND, fixed, queue};
+use super::cluster::{HOUR, JobCluster, MS, SECOND, fixed, queue};
 use super::defects::QueueDefect;
 use super::program::{Step, peak, slow, task};
+use super::wakes::end_rest;
 use crate::client::address;
 use crate::limits::SUSPECT_LOSSES;
 use crate::queue_kind::QUEUE_KIND;
@@ -86,6 +87,33 @@ async fn hold_binds_the_owner_until_its_worker_has_stopped() {
     cluster.nodes.world.cut(WORKER);
     cluster.ends_with(1, 0).await;
     assert_eq!(peak(&cluster.nodes.probe.lock().runs), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_without_claims_stops_soon_although_its_owner_is_out_of_reach() {
+    // After the longer outage, a further pull has replaced the waiting one.
+    for (outage, time_max) in [(MS, 500 * MS), (2 * SECOND, 150 * MS)] {
+        let mut cluster = start().await;
+        end_rest(&cluster).await;
+        cluster.nodes.world.group.wires.cut_pair(WORKER, OWNER, true);
+        sleep(outage).await;
+
+        timeout(time_max, cluster.stop_worker(WORKER)).await.expect("the stop waits for a reply");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_that_stops_during_a_slow_commit_gives_back_the_job_of_its_pull() {
+    let mut cluster = start().await;
+    end_rest(&cluster).await;
+    cluster.nodes.rates.lock().commit_delay = SECOND;
+    let enqueued = tokio::spawn(cluster.jobs.enqueue(&task(1, &[])).into_future());
+    sleep(100 * MS).await;
+
+    cluster.stop_worker(WORKER).await;
+    enqueued.await.unwrap().unwrap();
+    let status = cluster.queue.status().await.unwrap();
+    assert_eq!((status.ready, status.running), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,12 +3,13 @@
 //! The actor runs on the node's runtime for jobs, and the handlers on that of the program. So no handler delays a renewal.
 
 use std::collections::BTreeMap;
+use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::TokioClock;
-use macula_core::driver::{Effects, InputQueue, MachineActor, MachineParts};
+use macula_core::driver::{Effects, InputQueue, InputQueueInternals as _, MachineActor, MachineParts};
 use macula_core::stopping::DrainHold;
 use macula_core::supervision::{ChildSpec, ChildSpecInternals as _, Shutdown, Worker};
 use macula_platform_entity::{
@@ -19,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::attempt::AttemptRunner;
-use crate::client::{Jobs, LocalQueue, address};
+use crate::client::{Jobs, LocalQueue, SuspectJobGuard, address};
 use crate::compat::SeparateWaits;
 use crate::config::QueueSpec;
 use crate::limits::PULL_INTERVAL;
@@ -85,6 +86,7 @@ fn worker_with(
     // The client of a gateway chooses the tenant of its worker, and a name alone must create neither a record nor series.
     let has_settings = spec.declaration.options.is_some() || !spec.declaration.schedules.is_empty();
     let creates_queue = !is_further || queue.tenant().is_empty() || has_settings;
+    let hold_name = format!("jobs of {}", queue.id()).into();
     let runner = AttemptRunner::new(queue, spec, Arc::clone(&jobs.0.output));
     if creates_queue {
         runner.metrics();
@@ -97,11 +99,12 @@ fn worker_with(
         creates_queue,
         is_declared: AtomicBool::new(false),
         name,
+        hold_name,
         is_lost: is_lost.unwrap_or_default(),
     });
     let worker = Worker::unnamed(move || {
-        // Each input stands for a request or a job, so their number is bounded.
-        let inbox = InputQueue::new(1);
+        // Each input stands for a request or a job, so their number is bounded. Attempts that end together wake the actor once.
+        let inbox = InputQueue::batching(1);
         let id = link.jobs.0.rng.lock().next_u64();
         let machine = JobPuller::new(id, lease, slots, link.runner.spec.dependencies.len());
         let effects = PullerEffects::new(Arc::clone(&link), inbox.clone());
@@ -122,6 +125,8 @@ struct QueueLink {
     is_declared: AtomicBool,
     /// Name of the worker on its node. The first worker has that of its queue.
     name: EntityAddress,
+    /// Name under which a drain waits for the jobs of the worker.
+    hold_name: Arc<str>,
     is_lost: Arc<AtomicBool>,
 }
 
@@ -152,7 +157,7 @@ impl QueueLink {
             }
 
             // Only the outbox waits for a change, and only for the end of the start.
-            std::mem::take(&mut local.is_starting)
+            mem::take(&mut local.is_starting)
         });
         reply.ok()
     }
@@ -199,6 +204,42 @@ impl QueueLink {
     }
 }
 
+/// Attempt on its way to the runtime of the program.
+struct PendingAttempt {
+    claim: JobClaim,
+    job: JobEntry,
+    signal: AttemptSignal,
+    suspect: Option<SuspectJobGuard>,
+}
+
+impl PendingAttempt {
+    /// Starts the attempt as one of some tasks.
+    fn spawn(self, tasks: &mut JoinSet<()>, link: &Arc<QueueLink>, inbox: &InputQueue<Input>) {
+        let Self { claim, job, signal, suspect } = self;
+        let own_link = Arc::clone(link);
+        let inbox = inbox.clone();
+        let attempt = async move {
+            let QueueLink { jobs, runner, .. } = &*own_link;
+            runner.run(jobs.0.telemetry.get(), claim, job, signal, inbox).await;
+        };
+
+        // A task is copied several times, so only that of a suspect has the memory for a trial.
+        let Some(suspect) = suspect else {
+            tasks.spawn_on(attempt, &link.program);
+            return;
+        };
+        let trial = async move {
+            let mut attempt = Box::pin(attempt);
+            let is_over = tokio::time::timeout(SUSPECT_TRIAL, &mut attempt).await.is_ok();
+            drop(suspect);
+            if !is_over {
+                attempt.await;
+            }
+        };
+        tasks.spawn_on(trial, &link.program);
+    }
+}
+
 struct StartedAttempt {
     number: u32,
     signal: AttemptSignal,
@@ -208,6 +249,8 @@ struct PullerEffects {
     link: Arc<QueueLink>,
     inbox: InputQueue<Input>,
     cancels: BTreeMap<JobClaim, StartedAttempt>,
+    /// Attempts of the actor's current turn, which start together at its end.
+    pending: Vec<PendingAttempt>,
     drain_hold: Option<DrainHold>,
     rest: Arc<WorkerRest>,
     separate_waits: Arc<SeparateWaits>,
@@ -251,6 +294,7 @@ impl PullerEffects {
             link,
             inbox,
             cancels: BTreeMap::new(),
+            pending: Vec::new(),
             drain_hold: None,
             rest,
             separate_waits,
@@ -284,32 +328,37 @@ impl PullerEffects {
         self.pull_task = Some(self.spawn(link.pull(pull, timeout, waits)));
     }
 
-    fn run(&mut self, claim: JobClaim, job: JobEntry, inbox: InputQueue<Input>) {
+    fn run(&mut self, claim: JobClaim, job: JobEntry) {
         self.waiting = None;
-        let link = Arc::clone(&self.link);
         let signal = AttemptSignal::default();
         let number = job.attempts().saturating_add(1);
         self.cancels.insert(claim, StartedAttempt { number, signal: signal.clone() });
 
-        let suspect = job.is_suspect().then(|| link.jobs.0.suspects.start());
-        let attempt = async move {
-            link.runner.run(link.jobs.0.telemetry.get(), claim, job, signal, inbox).await;
-        };
+        let suspect = job.is_suspect().then(|| self.link.jobs.0.suspects.start());
+        self.pending.push(PendingAttempt { claim, job, signal, suspect });
+    }
 
-        // A task is copied several times, so only that of a suspect has the memory for a trial.
-        let Some(suspect) = suspect else {
-            self.tasks.spawn_on(attempt, &self.link.program);
-            return;
-        };
-        let trial = async move {
-            let mut attempt = Box::pin(attempt);
-            let is_over = tokio::time::timeout(SUSPECT_TRIAL, &mut attempt).await.is_ok();
-            drop(suspect);
-            if !is_over {
-                attempt.await;
+    /// Starts the pending attempts. Several ones are spawned by a task of the program, because each spawn from here may wake a thread.
+    fn start_pending(&mut self) {
+        if self.pending.len() <= 1 {
+            if let Some(attempt) = self.pending.pop() {
+                attempt.spawn(&mut self.tasks, &self.link, &self.inbox);
             }
+            return;
+        }
+
+        let pending = mem::take(&mut self.pending);
+        let link = Arc::clone(&self.link);
+        let inbox = self.inbox.clone();
+        let start_all = async move {
+            // The end of the actor aborts this task, and with it the attempts.
+            let mut tasks = JoinSet::new();
+            for attempt in pending {
+                attempt.spawn(&mut tasks, &link, &inbox);
+            }
+            while tasks.join_next().await.is_some() {}
         };
-        self.tasks.spawn_on(trial, &self.link.program);
+        self.tasks.spawn_on(start_all, &self.link.program);
     }
 
     fn cancel(&self, claim: JobClaim, phase: AttemptPhase, cause: &str) {
@@ -322,14 +371,14 @@ impl PullerEffects {
 }
 
 impl Effects<JobPuller> for PullerEffects {
-    fn apply(&mut self, _now: Instant, output: Output, inbox: &InputQueue<Input>) {
+    fn apply(&mut self, _now: Instant, output: Output, _inbox: &InputQueue<Input>) {
         let link = Arc::clone(&self.link);
         match output {
             Output::Declare => {
                 self.spawn(Arc::clone(&self.rest).declare(Box::pin(link.declare())));
             }
             Output::Pull(pull, timeout) => self.pull(pull, timeout),
-            Output::Run(claim, job) => self.run(claim, job, inbox.clone()),
+            Output::Run(claim, job) => self.run(claim, job),
             Output::Cancel(claim, cause) => self.cancel(claim, AttemptPhase::Over, &cause),
             Output::Revoke(claim) => {
                 let cause = "the job was cancelled, or its entity was deleted";
@@ -357,6 +406,7 @@ impl Effects<JobPuller> for PullerEffects {
     }
 
     fn observe(&mut self, machine: &JobPuller) {
+        self.start_pending();
         if !machine.has_pull_in_flight() {
             self.waiting = None;
         }
@@ -364,8 +414,7 @@ impl Effects<JobPuller> for PullerEffects {
         if !machine.has_claims() {
             self.drain_hold = None;
         } else if self.drain_hold.is_none() {
-            let reason = format!("jobs of {}", self.link.runner.queue.id());
-            self.drain_hold = Some(self.link.jobs.0.drain.hold(reason));
+            self.drain_hold = Some(self.link.jobs.0.drain.hold(Arc::clone(&self.link.hold_name)));
         }
     }
 

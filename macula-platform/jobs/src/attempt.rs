@@ -128,8 +128,7 @@ impl AttemptRunner {
 
         // Dropping an unfinished handler runs destructors of the program, which may panic.
         drop(macula_core::supervision::catch_panic(|| drop(handler)));
-        worker.push_unbounded(Input::Freed);
-        worker.push_unbounded(Input::Ended(claim, result));
+        worker.push_unbounded(Input::Returned(claim, result));
     }
 
     fn record(&self, claim: JobClaim, attempt: u32, result: &AttemptEnd) {

@@ -1,6 +1,6 @@
 //! State that the producers and workers of one node share.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -14,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::arrival_waits::ArrivalWaits;
 use crate::origin::JobTelemetry;
-use crate::outbox::JobOutbox;
+use crate::outbox::{JobOutbox, JobOutboxKey};
 use crate::output::NodeOutput;
 use crate::questions::QueueQuestions;
 use crate::queue_kind::QUEUE_KIND;
@@ -34,7 +34,7 @@ pub(crate) struct Shared {
     /// Runtime of the node, which no handler can block.
     pub(crate) runtime: Handle,
     pub(crate) rng: Mutex<SeededRng>,
-    pub(crate) outboxes: Mutex<BTreeMap<EntityAddress, JobOutbox>>,
+    pub(crate) outboxes: Mutex<HashMap<JobOutboxKey, JobOutbox>>,
     /// Queues whose workers run on this node.
     pub(crate) local: watch::Sender<BTreeMap<EntityAddress, LocalQueue>>,
     pub(crate) waiters: Mutex<BTreeMap<EntityAddress, QueueWaiters>>,

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use macula_core::clock::{Clock as _, TokioClock, deadline_after};
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::network::BoxedFuture;
 use macula_core::wire::normalize;
 use macula_platform_entity::{
@@ -180,8 +180,7 @@ impl IntoFuture for Enqueue {
             let to = address(self.tenant.as_deref(), &self.queue)?;
             let telemetry = self.jobs.0.telemetry.get();
             let _span = telemetry.map(|it| it.trace_enqueue(to.id(), &mut self.new.job));
-            outbox::enqueue(self.jobs, to, self.new, deadline_after(TokioClock.now(), self.timeout))
-                .await
+            outbox::enqueue(self.jobs, to, self.new, self.timeout).await
         })
     }
 }

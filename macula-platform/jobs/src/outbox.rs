@@ -1,12 +1,16 @@
 //! Jobs of this node on their way to a queue. Those that wait during one call share the next one.
+//!
+//! The task that sends them runs on the runtime of their producers. So neither a job nor its receipt changes to another runtime.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::clock::{Clock as _, TokioClock, deadline_after};
+use macula_core::supervision::wake_batch::spawn_stealable;
 use macula_platform_entity::{EntityAddress, Error};
+use tokio::runtime::{self, Handle};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
@@ -24,6 +28,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Jobs of one queue that are not sent yet. An outbox exists while a task sends them.
 pub(crate) type JobOutbox = VecDeque<UnsentJob>;
+
+/// Queue, and the runtime of its producers. A runtime that is blocked or ends affects only its own jobs.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct JobOutboxKey {
+    to: EntityAddress,
+    runtime: runtime::Id,
+}
 
 type ReceiptSender = oneshot::Sender<Result<Enqueued, Error>>;
 
@@ -67,54 +78,82 @@ pub(crate) async fn enqueue(
     jobs: Jobs,
     to: EntityAddress,
     job: NewJob,
-    deadline: Instant,
+    timeout: Duration,
 ) -> Result<Enqueued, Error> {
+    let key = JobOutboxKey { to, runtime: Handle::current().id() };
+    let queued = TokioClock.now();
+    let deadline = deadline_after(queued, timeout);
     let (receipt, received) = oneshot::channel();
     let is_sent = Arc::new(AtomicBool::new(false));
-    let start = || {
-        jobs.0.runtime.spawn(send_all(jobs.clone(), to.clone()));
-        JobOutbox::new()
-    };
-    let unsent = UnsentJob {
-        job,
-        queued: TokioClock.now(),
-        deadline,
-        is_sent: Arc::clone(&is_sent),
-        receipt,
-    };
-    jobs.0.outboxes.lock().entry(to.clone()).or_insert_with(start).push_back(unsent);
+    push(&jobs, &key, UnsentJob { job, queued, deadline, is_sent: Arc::clone(&is_sent), receipt });
 
     if let Ok(Ok(result)) = timeout_at(deadline.into(), received).await {
         return result;
     }
 
     // The receipt is closed now, so the job is not taken after this lock.
-    if let Some(outbox) = jobs.0.outboxes.lock().get_mut(&to) {
+    if let Some(outbox) = jobs.0.outboxes.lock().get_mut(&key) {
         while outbox.pop_front_if(|first| first.receipt.is_closed()).is_some() {}
     }
 
-    let reason = format!("no reply from the queue {:?} in time: see `macula doctor`", to.id());
+    let reason = format!("no reply from the queue {:?} in time: see `macula doctor`", key.to.id());
     let is_sent = is_sent.load(Ordering::Relaxed);
     Err(if is_sent { Error::Unknown(reason) } else { Error::Unavailable(reason) })
 }
 
-async fn send_all(jobs: Jobs, to: EntityAddress) {
+/// Adds a job to its outbox. The first one starts the sender.
+fn push(jobs: &Jobs, key: &JobOutboxKey, unsent: UnsentJob) {
+    let mut outboxes = jobs.0.outboxes.lock();
+    if let Some(outbox) = outboxes.get_mut(key) {
+        return outbox.push_back(unsent);
+    }
+    outboxes.insert(key.clone(), JobOutbox::from([unsent]));
+
+    // A runtime that has ended drops the sender at once, and that takes the lock.
+    drop(outboxes);
+    spawn_stealable(JobSender { jobs: jobs.clone(), key: key.clone(), has_ended: false }.run());
+}
+
+/// Task that sends the jobs of one outbox, until that is empty.
+struct JobSender {
+    jobs: Jobs,
+    key: JobOutboxKey,
+    has_ended: bool,
+}
+
+impl JobSender {
+    async fn run(mut self) {
+        send_all(&self.jobs, &self.key).await;
+        self.has_ended = true;
+    }
+}
+
+impl Drop for JobSender {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.jobs.0.outboxes.lock().remove(&self.key);
+        }
+    }
+}
+
+async fn send_all(jobs: &Jobs, key: &JobOutboxKey) {
+    let to = &key.to;
     let mut local = jobs.0.local.subscribe();
-    drop(local.wait_for(|all| all.get(&to).is_none_or(|queue| !queue.is_starting)).await);
+    drop(local.wait_for(|all| all.get(to).is_none_or(|queue| !queue.is_starting)).await);
 
     // The shorter one of the last two calls counts, because a single call may have waited for a takeover.
     let mut last_time = Duration::ZERO;
     let mut call_time = Duration::ZERO;
     let mut narrow_until = TokioClock.now();
-    while let Some(mut batch) = next_batch(&jobs, &to, call_time, narrow_until) {
+    while let Some(mut batch) = next_batch(jobs, key, call_time, narrow_until) {
         let began = TokioClock.now();
         let request = batch.request();
-        let reply = send_batch(&jobs, &to, &request, batch.timeout).await;
+        let reply = send_batch(jobs, to, &request, batch.timeout).await;
 
         // An owner whose store takes no wide commit finds the batch invalid. A quota may take a part.
         if batch.is_wide && matches!(reply, Err(Error::Invalid(_) | Error::Full(_))) {
             narrow_until = TokioClock.now() + NARROW_TIME;
-            put_back(&jobs, &to, batch.jobs);
+            put_back(jobs, key, batch.jobs);
             continue;
         }
 
@@ -154,9 +193,9 @@ async fn send_batch(
 }
 
 /// Returns the jobs of a call that had no effect to the front of their outbox.
-fn put_back(jobs: &Jobs, to: &EntityAddress, refused: Vec<UnsentJob>) {
+fn put_back(jobs: &Jobs, key: &JobOutboxKey, refused: Vec<UnsentJob>) {
     let mut outboxes = jobs.0.outboxes.lock();
-    let outbox = outboxes.entry(to.clone()).or_default();
+    let outbox = outboxes.entry(key.clone()).or_default();
     for unsent in refused.into_iter().rev() {
         unsent.is_sent.store(false, Ordering::Relaxed);
         outbox.push_front(unsent);
@@ -177,13 +216,14 @@ fn result_of(reply: &EnqueueReply, queue: &str, index: usize) -> Result<Enqueued
 /// Takes the first jobs that fit into one commit, or ends the outbox.
 fn next_batch(
     jobs: &Jobs,
-    to: &EntityAddress,
+    key: &JobOutboxKey,
     call_time: Duration,
     narrow_until: Instant,
 ) -> Option<JobBatch> {
+    let to = &key.to;
     let now = TokioClock.now();
     let mut outboxes = jobs.0.outboxes.lock();
-    let outbox = outboxes.get_mut(to)?;
+    let outbox = outboxes.get_mut(key)?;
 
     let mut batch = Vec::new();
     let mut deadline = None;
@@ -212,7 +252,7 @@ fn next_batch(
     }
 
     if batch.is_empty() {
-        outboxes.remove(to);
+        outboxes.remove(key);
         return None;
     }
     // The latest deadline counts, so that no caller cuts the call of another one short.

@@ -14,7 +14,7 @@
 //! 1. A claim is in one of `running`, `results` and `deferred`. Each pull names all of them, and so gives back any other claim.
 //! 2. No owner takes a claim back before [`Timer::Lease`]. At that time the running jobs are cancelled.
 //! 3. A result is sent until a reply has closed its claim.
-//! 4. Each [`Output::Run`] takes a slot, and only [`Input::Freed`] returns it.
+//! 4. Each [`Output::Run`] takes a slot, and only [`Input::Returned`] or [`Input::Freed`] returns it.
 //! 5. A cancelled attempt has no result. So the next pull gives its job back, and no owner counts it.
 //!    Two kinds of claims end with [`AttemptEnd::Lost`] instead. A revoked one has to be named until its job has ended. One
 //!    whose lease has *lapsed* here has to be counted, because its job may be what blocks this worker.
@@ -90,8 +90,11 @@ pub(crate) enum Input {
         serial: u64,
         reply: Option<PullReply>,
     },
+    /// An attempt has ended together with its handler.
+    Returned(JobClaim, AttemptEnd),
+    /// An attempt has ended, and its blocking handler still has the slot.
     Ended(JobClaim, AttemptEnd),
-    /// A handler has returned. A blocking one may do so long after its time limit.
+    /// Such a handler has returned, which may be long after its time limit.
     Freed,
     VoterLease(Result<WorkerLease, Error>),
     Queue(QueueActivity),
@@ -679,6 +682,10 @@ impl Machine for JobPuller {
             }
             // The pull that has replaced this one gets its jobs.
             Input::Pulled { .. } => {}
+            Input::Returned(claim, result) => {
+                self.slots += 1;
+                self.end_attempt(now, claim, result);
+            }
             Input::Ended(claim, result) => self.end_attempt(now, claim, result),
             Input::Freed => {
                 self.slots += 1;

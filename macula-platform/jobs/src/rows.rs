@@ -17,6 +17,7 @@
 //! A later release may add fields to jobs, to keys and to the record. This release ignores them, and writes them back.
 
 use std::collections::BTreeSet;
+use std::fmt::{self, Write as _};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -59,6 +60,9 @@ const JOB_OVERHEAD: usize = 64;
 
 /// Number of the blocked jobs of each priority that the row of a key names. The last one suffices unless it is cancelled.
 const NAMED_BLOCKED_MAX: usize = 4;
+
+/// Maximum length of a decimal number with a separator.
+const NUMBER_LEN_MAX: usize = 21;
 
 /// Encoded length of the field `from` of a job, with its name.
 const FROM_LEN: usize = 14;
@@ -394,7 +398,7 @@ pub(crate) fn shortened(text: &str, len_max: usize) -> String {
 }
 
 pub(crate) fn numbered(table: &str, number: u64) -> String {
-    format!("{table}{number:016x}")
+    with_number(table, format_args!("{number:016x}"))
 }
 
 /// Returns the number or the time with which a key begins.
@@ -454,7 +458,15 @@ pub(crate) fn after_page(page: &RowPage) -> Option<String> {
 
 /// Returns the id of a job as programs see it. No job of another queue has it.
 pub(crate) fn job_id(queue: &str, number: u64) -> String {
-    format!("{queue}-{number}")
+    with_number(queue, format_args!("-{number}"))
+}
+
+/// Joins a text and a formatted number with one allocation. `format!` would begin with none, and grow twice.
+fn with_number(text: &str, number: fmt::Arguments<'_>) -> String {
+    let mut joined = String::with_capacity(text.len() + NUMBER_LEN_MAX);
+    joined.push_str(text);
+    joined.write_fmt(number).unwrap_or_else(|_| unreachable!("a string takes each number"));
+    joined
 }
 
 /// Encodes a value that has only strings, numbers and bytes.

@@ -65,7 +65,7 @@ pub use context::EntityContextInternals;
 pub use follower::EntityFollower;
 pub use hosting::Entities;
 #[doc(hidden)]
-pub use macula_platform::entity::EntityMessage;
+pub use macula_platform::entity::{EntityMessage, check_name};
 #[doc(inline)]
 pub use macula_platform::entity::{
     Config, CopyReport, DeletionProgress, EntityAddress, EntityDeletion, EntityKey, EntityLog,

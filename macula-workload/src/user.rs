@@ -32,7 +32,7 @@ pub struct User {
 
 /// Id and claims. Calls carry them as a JSON array, so the fields have no names.
 #[derive(Clone, Deserialize)]
-struct UserProfile(String, Map<String, Value>);
+struct UserProfile(Arc<str>, Map<String, Value>);
 
 impl User {
     /// Returns a user without claims.
@@ -41,7 +41,7 @@ impl User {
     ///
     /// [`ErrorCode::Invalid`] for an empty id, or one beyond 2 KiB.
     pub fn new(id: impl AsRef<str>) -> Result<Self> {
-        Self::encode(UserProfile(id.as_ref().to_owned(), Map::new()), None)
+        Self::encode(UserProfile(id.as_ref().into(), Map::new()), None)
     }
 
     /// Returns the user of the call that the current procedure answers.
@@ -77,6 +77,13 @@ impl User {
     #[must_use]
     pub fn id(&self) -> &str {
         &self.profile.0
+    }
+
+    /// Returns the id for a table that outlasts this user, without a copy.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shared_id(&self) -> Arc<str> {
+        Arc::clone(&self.profile.0)
     }
 
     /// Returns the claims by name.

@@ -34,32 +34,42 @@ where
     }
 }
 
-/// Returns the user of a token, and the time that the token has left.
-pub(crate) async fn authenticate(
-    hook: &dyn Authenticator,
-    token: String,
-) -> ClientResult<(User, Duration)> {
-    let ask = isolate_future(async {
-        Ok(tokio::time::timeout(HOOK_TIMEOUT, hook.authenticate(token)).await)
-    });
-    let answer = match ask.await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(_elapsed)) => Err(Error::other("the authenticator has not answered within 4 s")),
-        Err(_) => Err(Error::other("the authenticator has panicked")),
-    };
+/// Authenticator of a gateway, with its time limit and its metric.
+pub(crate) struct MeteredAuthenticator {
+    hook: Box<dyn Authenticator>,
+    accepted: metrics::Counter,
+}
 
-    let result = match answer {
-        Ok(Some(user)) if let Some(left) = time_left(&user) => Ok((user, left)),
-        Ok(_) => Err(invalid_token()),
-        Err(cause) => {
-            Err(ClientFailure::new(ErrorCode::Unavailable, "the token cannot be checked now")
-                .logged(&cause))
-        }
-    };
+impl MeteredAuthenticator {
+    pub(crate) fn new(hook: Box<dyn Authenticator>) -> Self {
+        Self { hook, accepted: metrics::counter!(AUTHENTICATIONS, "code" => "ok") }
+    }
 
-    let code = result.as_ref().map_or_else(|failure| failure.code.to_string(), |_| "ok".to_owned());
-    metrics::counter!(AUTHENTICATIONS, "code" => code).increment(1);
-    result
+    /// Returns the user of a token, and the time that the token has left.
+    pub(crate) async fn authenticate(&self, token: String) -> ClientResult<(User, Duration)> {
+        let ask = isolate_future(async {
+            Ok(tokio::time::timeout(HOOK_TIMEOUT, self.hook.authenticate(token)).await)
+        });
+        let answer = match ask.await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(_elapsed)) => Err(Error::other("the authenticator has not answered within 4 s")),
+            Err(_) => Err(Error::other("the authenticator has panicked")),
+        };
+
+        let failure = match answer {
+            Ok(Some(user)) if let Some(left) = time_left(&user) => {
+                self.accepted.increment(1);
+                return Ok((user, left));
+            }
+            Ok(_) => invalid_token(),
+            Err(cause) => {
+                ClientFailure::new(ErrorCode::Unavailable, "the token cannot be checked now")
+                    .logged(&cause)
+            }
+        };
+        metrics::counter!(AUTHENTICATIONS, "code" => failure.code.to_string()).increment(1);
+        Err(failure)
+    }
 }
 
 pub(crate) fn invalid_token() -> ClientFailure {

@@ -113,8 +113,9 @@ impl Gateway {
         self.listing.calls.insert(
             route,
             Box::new(move |cx, call| {
-                allow(rule(&call.user, &address::<E>(call.to())?))?;
-                call.entity::<E, R>(cx)
+                let to = address::<E>(call.to())?;
+                allow(rule(&call.user, &to))?;
+                call.entity::<E, R>(cx, to)
             }),
         );
         self

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::json_scan::decoded_len;
 use macula_workload::User;
-use macula_workload::entity::{Entity, Request, SessionCall};
+use macula_workload::entity::{Entity, EntityAddress, EntityRef, Request, SessionCall};
 use macula_workload::job::Job;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -112,9 +112,10 @@ impl ClientCall {
     pub(crate) fn entity<E: Entity, R: Request<E>>(
         mut self,
         cx: &RouteContext,
+        to: EntityAddress,
     ) -> ClientResult<AllowedCall> {
         let request: R = json::decode_request(self.frame.body.take().as_deref())?;
-        let call = cx.node.entity::<E>(self.to()).call(&request);
+        let call = EntityRef::<E>::at(cx.node.entities(), to).call(&request);
         let call = match self.identity {
             Some(SocketCallId { session, id }) => {
                 let done_below = self.frame.done_below.max(id.saturating_sub(SESSION_WINDOW));

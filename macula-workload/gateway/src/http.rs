@@ -6,15 +6,15 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::{Body, HttpBody as _};
-use axum::extract::rejection::PathRejection;
-use axum::extract::{Path, Request, State, WebSocketUpgrade};
+use axum::body::{Body, Bytes, HttpBody as _};
+use axum::extract::{FromRequestParts as _, RawPathParams, Request, State, WebSocketUpgrade};
+use axum::handler::Handler;
 use axum::http::header::{
     AUTHORIZATION, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HOST, ORIGIN, RETRY_AFTER,
     SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, UPGRADE, WWW_AUTHENTICATE,
 };
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use futures_util::FutureExt as _;
@@ -22,7 +22,6 @@ use futures_util::future::BoxFuture;
 use http_body_util::LengthLimitError;
 use hyper::upgrade::OnUpgrade;
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_core::counted_bytes;
 use macula_workload::ErrorCode;
 use serde_json::value::RawValue;
 use tokio_tungstenite::WebSocketStream;
@@ -30,7 +29,7 @@ use tungstenite::handshake::derive_accept_key;
 use tungstenite::protocol::{Role, WebSocketConfig};
 
 use crate::addresses::AddressPermit;
-use crate::auth::{authenticate, invalid_token, time_left};
+use crate::auth::{invalid_token, time_left};
 use crate::buffers::CountedConnection;
 use crate::calls::ClientCall;
 use crate::connections::ConnectionBytes;
@@ -39,11 +38,14 @@ use crate::memory::AnonymousBytes;
 use crate::origins::ListedOrigins;
 use crate::proto::{GatewayPhase, stopping};
 use crate::session::SocketSession;
-use crate::shared::{CallReply, Shared};
+use crate::shared::Shared;
 use crate::wire::{CallFrame, PROTOCOL};
 
 /// Time in which a client has to begin its first request, and to send a body.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Name under which a drain waits for connections and requests.
+pub(crate) const HOLD_NAME: &str = "gateway requests";
 
 /// Sizes of the buffers of a WebSocket, in bytes. Those of the library take 128 KiB for each idle client.
 const READ_BUFFER_LEN: usize = 2 << 10;
@@ -55,8 +57,15 @@ pub(crate) struct GatewayRejection {
     failure: ClientFailure,
 }
 
+/// Handler of the calls whose routes begin with one group, such as `entities`.
+#[derive(Clone)]
+struct GroupHandler {
+    group: &'static str,
+    hold_name: Arc<str>,
+}
+
 /// Call that goes on in a task if it is dropped. A server drops the handler of a client that has gone, such as a closed tab.
-struct OutlivingCall(Option<BoxFuture<'static, Result<Response, GatewayRejection>>>);
+struct OutlivingCall(Option<BoxFuture<'static, Response>>);
 
 pub(crate) fn router(shared: Arc<Shared>) -> Router {
     let client = (
@@ -71,17 +80,23 @@ pub(crate) fn router(shared: Arc<Shared>) -> Router {
     // A program that lists no such entry may have routes of its own with these names.
     let listed = ["results", "cancellations"].into_iter().filter(|group| shared.has_calls(group));
     for group in ["entities", "procedures", "queues"].into_iter().chain(listed) {
-        let handler = move |State(shared), path, request| {
-            OutlivingCall(Some(call(shared, group, path, request).boxed()))
-        };
+        let handler = GroupHandler { group, hold_name: HOLD_NAME.into() };
         let path = format!("/{group}/{{*gateway_route}}");
         router = router.route(&path, origins.with_cors(post(handler)));
     }
     router.with_state(shared)
 }
 
+impl Handler<(), Arc<Shared>> for GroupHandler {
+    type Future = OutlivingCall;
+
+    fn call(self, request: Request, shared: Arc<Shared>) -> OutlivingCall {
+        OutlivingCall(Some(call(shared, self, request).map(IntoResponse::into_response).boxed()))
+    }
+}
+
 impl Future for OutlivingCall {
-    type Output = Result<Response, GatewayRejection>;
+    type Output = Response;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(mut call) = self.0.take() else { return Poll::Pending };
@@ -179,21 +194,20 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> ClientResult<Option<&'a str
     text.map_err(|error| ClientFailure::invalid(format!("the header {name} is no text: {error}")))
 }
 
-/// Makes a call. The last parameter of the path is the gateway's, and earlier ones belong to the path at which it is mounted.
+/// Checks a request, makes its call, and returns the reply.
 async fn call(
     shared: Arc<Shared>,
-    group: &'static str,
-    path: Result<Path<Vec<String>>, PathRejection>,
+    GroupHandler { group, hold_name }: GroupHandler,
     request: Request,
 ) -> Result<Response, GatewayRejection> {
-    let (head, body) = request.into_parts();
-    let _hold = shared.cx.node.drain_signal().hold("gateway requests");
+    let (mut head, body) = request.into_parts();
+    let _hold = shared.cx.node.drain_signal().hold(hold_name);
     check_origin(&shared.origins, &head)?;
 
     // The request counts as a call while its token is checked and its body arrives. The call then takes its own permit.
     let mut reading = shared.usage.calls.take(1)?;
-    let (user, _) = authenticate(&*shared.authenticator, bearer(&head.headers)?).await?;
-    shared.user_rates.take(user.id().to_owned())?;
+    let (user, _) = shared.authenticator.authenticate(bearer(&head.headers)?).await?;
+    shared.user_rates.take(user.shared_id())?;
     reading.assign(&user)?;
 
     // The body is held twice: as it arrives, and as checked JSON.
@@ -208,9 +222,12 @@ async fn call(
     // A client can delay its body until the token has expired.
     time_left(&user).ok_or_else(invalid_token)?;
 
-    let path =
-        path.map_err(|error| ClientFailure::invalid(error.body_text()))?.pop().unwrap_or_default();
-    let frame = Box::new(call_frame(group, &path, &head.headers, body)?);
+    // The last parameter of the path is the gateway's, and earlier ones belong to the path at which it is mounted.
+    let params = RawPathParams::from_request_parts(&mut head, &()).await;
+    let params = params.map_err(|error| ClientFailure::invalid(format!("Invalid URL: {error}")))?;
+    let (_, path) = params.iter().last().unwrap_or_default();
+
+    let frame = Box::new(call_frame(group, path, &head.headers, body)?);
     let call = ClientCall::new(TokioClock.now(), user, None, frame);
     let memory = memory.take(call.memory_len(&shared.cx.limits)).map_err(ClientFailure::from)?;
     match shared.call(call, memory, None).await {
@@ -218,9 +235,8 @@ async fn call(
             Err(stopping().into())
         }
         Err(failure) => Err(failure.into()),
-        Ok(CallReply { value, permit, .. }) => {
-            Ok(json(counted_bytes::new(value.get().to_owned(), permit)))
-        }
+        // The server keeps the bytes until the socket has taken them, so a reply that the client does not read still counts.
+        Ok(reply) => Ok(json(Bytes::from_owner(reply))),
     }
 }
 
@@ -243,12 +259,12 @@ fn call_frame(
     body: Option<Box<RawValue>>,
 ) -> ClientResult<CallFrame> {
     // The id of an entity comes last, because it may have slashes.
-    let (route, to) = match (group, path.splitn(3, '/').collect::<Vec<_>>().as_slice()) {
-        ("entities", &[kind, request, id]) => {
-            (format!("{group}/{kind}/{request}"), Some(id.to_owned()))
-        }
-        _ => (format!("{group}/{path}"), None),
+    let before_id = path.match_indices('/').nth(1).filter(|_| group == "entities");
+    let (name, to) = match before_id.map(|(slash, _)| path.split_at(slash)) {
+        Some((name, rest)) => (name, rest.strip_prefix('/').map(str::to_owned)),
+        None => (path, None),
     };
+    let route = [group, "/", name].concat();
 
     let once = header(headers, "idempotency-key")?.map(str::to_owned);
     let timeout_ms = header(headers, "macula-timeout-ms")?.map(str::parse).transpose();
@@ -298,8 +314,12 @@ async fn read_body(body: Body, len_max: usize) -> Result<Option<Box<RawValue>>, 
         .map_err(|error| reject(StatusCode::BAD_REQUEST, &format!("is no JSON: {error}")))
 }
 
-fn json(text: impl IntoResponse) -> Response {
-    ([(CONTENT_TYPE, "application/json"), (CACHE_CONTROL, "no-store")], text).into_response()
+fn json(text: impl Into<Body>) -> Response {
+    let headers = [
+        (CONTENT_TYPE, HeaderValue::from_static("application/json")),
+        (CACHE_CONTROL, HeaderValue::from_static("no-store")),
+    ];
+    (headers, text.into()).into_response()
 }
 
 impl From<ClientFailure> for GatewayRejection {

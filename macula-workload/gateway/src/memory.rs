@@ -39,7 +39,7 @@ pub(crate) struct GatewayMemory {
     anonymous_len: AtomicUsize,
     gauge: metrics::Gauge,
     /// Each user removes its own entry.
-    users: Mutex<HashMap<String, Weak<UserMemory>>>,
+    users: Mutex<HashMap<Arc<str>, Weak<UserMemory>>>,
 }
 
 /// Memory of one user, over all sockets and requests.
@@ -47,7 +47,7 @@ pub(crate) struct GatewayMemory {
 #[debug("UserMemory({id:?}, {len:?})")]
 pub(crate) struct UserMemory {
     gateway: Arc<GatewayMemory>,
-    id: String,
+    id: Arc<str>,
     /// Anyone can make new guests, so the limit of a user does not bound what guests hold together.
     is_guest: bool,
     len: AtomicUsize,
@@ -115,11 +115,11 @@ impl GatewayMemory {
 
         let memory = Arc::new(UserMemory {
             gateway: Arc::clone(self),
-            id: user.id().to_owned(),
+            id: user.shared_id(),
             is_guest: user.has("guest", "true"),
             len: AtomicUsize::new(0),
         });
-        users.insert(user.id().to_owned(), Arc::downgrade(&memory));
+        users.insert(user.shared_id(), Arc::downgrade(&memory));
         memory
     }
 

@@ -17,6 +17,7 @@ use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use macula_core::clock::{Clock as _, TokioClock};
@@ -33,7 +34,7 @@ use tokio_io_timeout::TimeoutWriter;
 use crate::addresses::{AddressPermit, AddressUsage};
 use crate::connections::{CONNECTION_LEN, ConnectionBudget, ConnectionBytes, DISPLACEMENT_GRACE};
 use crate::error::{ClientFailure, ClientResult};
-use crate::http::{GatewayRejection, READ_TIMEOUT};
+use crate::http::{GatewayRejection, HOLD_NAME, READ_TIMEOUT};
 use crate::proxy::TrustedProxies;
 use crate::tcp::LingeringStream;
 
@@ -188,7 +189,7 @@ impl GatewayServer {
         refusal: Option<ClientFailure>,
         permit: Arc<ConnectionBytes>,
     ) -> io::Result<()> {
-        let _hold = self.drain.hold("gateway requests");
+        let _hold = self.drain.hold(HOLD_NAME);
         let began = TokioClock.now();
 
         let mut stream = TimeoutWriter::new(stream);
@@ -202,7 +203,9 @@ impl GatewayServer {
             let mut request = request;
             let active = Arc::clone(&activity);
             // A WebSocket takes this permit from its request, and keeps it until its user is known.
-            request.extensions_mut().insert(Arc::clone(&permit));
+            if request.extensions().get::<OnUpgrade>().is_some() {
+                request.extensions_mut().insert(Arc::clone(&permit));
+            }
             let response = self.respond(request, peer, refusal.clone()).await;
             response.map(|response| response.map(|body| holding(body, active)))
         });

@@ -27,7 +27,7 @@ use tungstenite::protocol::frame::coding::CloseCode;
 
 use self::calls::{EndedCall, SocketCalls};
 use self::streams::{SocketStreams, StreamClient};
-use crate::auth::{authenticate, invalid_token};
+use crate::auth::{invalid_token};
 use crate::buffers::CountedConnection;
 use crate::calls::ClientCall;
 use crate::connections::ConnectionBytes;
@@ -479,7 +479,7 @@ impl SocketSession {
                 Output::Authenticate(token) => {
                     let shared = Arc::clone(&self.shared);
                     self.spawn(async move {
-                        Input::Authenticated(authenticate(&*shared.authenticator, token).await)
+                        Input::Authenticated(shared.authenticator.authenticate(token).await)
                     });
                 }
                 Output::Call(id, call) => self.start_call(id, call),

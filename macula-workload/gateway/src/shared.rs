@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::supervision::Availability;
-use macula_workload::entity::EntityAddress;
+use macula_workload::entity::check_name;
 use macula_workload::{ErrorCode, Node};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
-use crate::auth::Authenticator;
+use crate::auth::{Authenticator, MeteredAuthenticator};
 use crate::calls::{AllowedCall, ClientCall};
 use crate::error::{ClientFailure, ClientResult, isolate, isolate_future};
 use crate::json::JsonText;
@@ -59,13 +59,13 @@ pub(crate) struct GatewayListing {
 
 pub(crate) struct Shared {
     pub(crate) cx: RouteContext,
-    pub(crate) authenticator: Box<dyn Authenticator>,
+    pub(crate) authenticator: MeteredAuthenticator,
     pub(crate) origins: ListedOrigins,
     pub(crate) usage: GatewayUsage,
     pub(crate) memory: Arc<GatewayMemory>,
     pub(crate) sockets: Arc<UserSockets>,
     /// Rates of the calls over HTTP, by the id of the user.
-    pub(crate) user_rates: ClientRates<String>,
+    pub(crate) user_rates: ClientRates<Arc<str>>,
     pub(crate) phase: watch::Receiver<GatewayPhase>,
     pub(crate) updates: metrics::Counter,
     pub(crate) views: BTreeMap<String, ViewTable>,
@@ -92,6 +92,12 @@ struct MeteredRoute {
     duration: metrics::Histogram,
 }
 
+impl AsRef<[u8]> for CallReply {
+    fn as_ref(&self) -> &[u8] {
+        self.value.get().as_bytes()
+    }
+}
+
 impl Shared {
     pub(crate) fn start(
         cx: RouteContext,
@@ -114,7 +120,7 @@ impl Shared {
             user_rates: ClientRates::new("user_rate_max", cx.limits.user_rate_max),
             memory: GatewayMemory::new(&cx.limits),
             cx,
-            authenticator,
+            authenticator: MeteredAuthenticator::new(authenticator),
             origins,
             usage,
             sockets: Arc::default(),
@@ -238,8 +244,7 @@ fn check_target(route: &str, to: &str) -> ClientResult<()> {
         Some("procedures" | "queues" | "cancellations") if !to.is_empty() => {
             Err(ClientFailure::invalid("this route takes no `to`"))
         }
-        Some("entities" | "views" | "presence") => EntityAddress::new("any", to)
-            .map(drop)
+        Some("entities" | "views" | "presence") => check_name("the id of an entity", to)
             .map_err(|error| ClientFailure::invalid(error.to_string())),
         _ => Ok(()),
     }

@@ -35,7 +35,7 @@ pub(crate) struct UsageCounter {
 #[derive(Debug, Default)]
 struct State {
     total: usize,
-    users: HashMap<String, usize>,
+    users: HashMap<Arc<str>, usize>,
 }
 
 /// Units that count until this is dropped.
@@ -93,7 +93,7 @@ impl UsageCounter {
 
     /// Returns the count of each user, in any order.
     pub(crate) fn by_user(&self) -> Vec<(String, usize)> {
-        self.state.lock().users.iter().map(|(id, count)| (id.clone(), *count)).collect()
+        self.state.lock().users.iter().map(|(id, count)| (id.to_string(), *count)).collect()
     }
 
     /// Counts units for the node, before their user is known.
@@ -122,7 +122,7 @@ impl UsagePermit {
         if self.user.is_none() {
             let users = &mut self.counter.state.lock().users;
             check(users.get(user.id()).copied().unwrap_or_default(), self.counter.user_limit)?;
-            *users.entry(user.id().to_owned()).or_default() += self.units;
+            *users.entry(user.shared_id()).or_default() += self.units;
             self.user = Some(user.clone());
         }
         Ok(())

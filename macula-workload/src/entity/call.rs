@@ -70,6 +70,14 @@ impl<E: Entity> EntityRef<E> {
         }
     }
 
+    /// Returns the reference for an address of this kind, which a gateway has already checked.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn at(runtime: &EntityRuntime, address: EntityAddress) -> Self {
+        debug_assert_eq!(address.kind(), E::KIND);
+        Self { runtime: runtime.clone(), address: Ok(address), kind: PhantomData }
+    }
+
     /// Calls the entity, which is started if necessary. The call waits while the entity moves to another node.
     ///
     /// Awaiting it gives the reply, or an [`Error`].

@@ -64,8 +64,6 @@ pub use context::EntityContext;
 pub use context::EntityContextInternals;
 pub use follower::EntityFollower;
 pub use hosting::Entities;
-#[doc(hidden)]
-pub use macula_platform::entity::{EntityMessage, check_name};
 #[doc(inline)]
 pub use macula_platform::entity::{
     Config, CopyReport, DeletionProgress, EntityAddress, EntityDeletion, EntityKey, EntityLog,
@@ -74,6 +72,8 @@ pub use macula_platform::entity::{
     LabelPage, LabelQuery, LabelRow, LabelValue, SessionCall, ShardMove, StoredCollection,
     StoredEntity, StoredFailure, StoredReminder, UnhostedKind, limits,
 };
+#[doc(hidden)]
+pub use macula_platform::entity::{EntityMessage, check_name};
 pub use projection::{LogChange, StateChange};
 #[doc(hidden)]
 pub use request::encode as encode_request;

@@ -236,7 +236,7 @@ async fn execute(
             {
                 return response;
             }
-            (host::Input::Call(Box::new(call), responder), true)
+            (host::Input::Call(call, responder), true)
         }
         Request::Calls(client, calls) => {
             return Box::pin(execute_batch(runtime, caller, client, calls, arrived)).await;
@@ -346,7 +346,10 @@ fn joined_access_name(call: &CallAttempt) -> Option<String> {
 fn admit(caller: &Caller, encoded: &[u8]) -> Result<Request, RequestRefusal> {
     let failed = |error: &dyn std::fmt::Display| RequestRefusal::Failed(error.to_string());
     let request = match wire::from_body(encoded, &REQUEST_LIMITS).map_err(|error| failed(&error))? {
-        Request::UserCall(user, call) => Request::Call(CallAttempt { user: Some(user), ..call }),
+        Request::UserCall(user, mut call) => {
+            call.user = Some(user);
+            Request::Call(call)
+        }
         request => request,
     };
 
@@ -473,7 +476,7 @@ mod tests {
             name: "Add".to_owned(),
             body: [vec![0x91; depth], vec![0]].concat().into(),
         };
-        let call = CallAttempt::new(to.clone(), message, id);
+        let call = Box::new(CallAttempt::new(to.clone(), message, id));
         [
             Request::Call(call.clone()),
             Request::UserCall("ada".into(), call),
@@ -496,7 +499,7 @@ mod tests {
             let to = EntityAddress::new("macula-presence", roster).unwrap();
             let message = EntityMessage { name: name.to_owned(), body: vec![0].into() };
             let call = CallAttempt::new(to, message, EntityCallId { client: 1, serial: 1 });
-            match refusal(&Request::Call(call))? {
+            match refusal(&Request::Call(Box::new(call)))? {
                 RequestRefusal::Forbidden(name) => Some(name),
                 RequestRefusal::Failed(reason) => panic!("{reason}"),
             }

@@ -263,9 +263,9 @@ impl CallAttempt {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Request {
-    Call(CallAttempt),
+    Call(Box<CallAttempt>),
     /// Call on behalf of a user.
-    UserCall(Arc<str>, CallAttempt),
+    UserCall(Arc<str>, Box<CallAttempt>),
     /// Batch of the calls of one client.
     Calls(u64, Vec<BatchedCall>),
     /// Asks for further outcomes of a batch, by the number in its last response.

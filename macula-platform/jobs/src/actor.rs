@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::TokioClock;
-use macula_core::driver::{Effects, InputQueue, InputQueueInternals as _, MachineActor, MachineParts};
+use macula_core::driver::{
+    Effects, InputQueue, InputQueueInternals as _, MachineActor, MachineParts,
+};
 use macula_core::stopping::DrainHold;
 use macula_core::supervision::{ChildSpec, ChildSpecInternals as _, Shutdown, Worker};
 use macula_platform_entity::{

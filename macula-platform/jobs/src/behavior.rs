@@ -9,8 +9,8 @@ use macula_core::machine::Machine as _;
 use macula_core::network::BoxedFuture;
 use macula_core::supervision::Backoff;
 use macula_platform_entity::{
-    CommitHook, EntityBehavior, EntityInstance, EntityRuntime, EntityRuntimeInternals as _, EntityTurn, Error,
-    OwnRows, RowActions, TurnOutcome,
+    CommitHook, EntityBehavior, EntityInstance, EntityRuntime, EntityRuntimeInternals as _,
+    EntityTurn, Error, OwnRows, RowActions, TurnOutcome,
 };
 
 use crate::arrival;

@@ -599,7 +599,8 @@ impl QueueOwner {
         }
 
         let is_stored = txn.is_stored();
-        let FinishedTxn { mut record, window, writes, actions, wakes, notices, tally } = txn.finish();
+        let FinishedTxn { mut record, window, writes, actions, wakes, notices, tally } =
+            txn.finish();
         let mut added_len = tally.added_len;
         if !writes.is_empty() {
             // Invariant 5 of a request: changed rows need a changed state.

@@ -27,7 +27,7 @@ use tungstenite::protocol::frame::coding::CloseCode;
 
 use self::calls::{EndedCall, SocketCalls};
 use self::streams::{SocketStreams, StreamClient};
-use crate::auth::{invalid_token};
+use crate::auth::invalid_token;
 use crate::buffers::CountedConnection;
 use crate::calls::ClientCall;
 use crate::connections::ConnectionBytes;

@@ -56,19 +56,22 @@ pub(super) async fn send_attempt(
         return response;
     }
 
+    // The call may have waited for a batch that the owner has not taken.
     let left = deadline.saturating_duration_since(TokioClock.now());
-    let request = |mut attempt: CallAttempt| {
-        // The call may have waited for a batch that the owner has not taken.
-        attempt.timeout_ms = attempt.timeout_ms.min(millis(left));
-        match attempt.user.clone() {
-            Some(user) => Request::UserCall(user, attempt),
-            None => Request::Call(attempt),
-        }
-    };
-    let alone = Box::pin(service::request(runtime, owner, request(attempt.clone()), left));
+    let alone = service::request(runtime, owner, request_of(attempt, left), left);
     let response = alone.instrument(span.unwrap_or_else(Span::none)).await;
     pacing::observe(runtime, owner, attempt, &response);
     response
+}
+
+/// Returns the request for an attempt whose caller waits for the time `left`.
+fn request_of(attempt: &CallAttempt, left: Duration) -> Request {
+    let mut call = Box::new(attempt.clone());
+    call.timeout_ms = call.timeout_ms.min(millis(left));
+    match call.user.clone() {
+        Some(user) => Request::UserCall(user, call),
+        None => Request::Call(call),
+    }
 }
 
 /// Returns false also within the handler of a call, whose deadline and trace a batch would not inherit.

@@ -63,6 +63,9 @@ const LINGER: Duration = Duration::from_millis(1);
 /// As [`LINGER`], for a worker without a free slot. Its pull would only wait for cancellations, which short jobs can do without.
 const FULL_LINGER: Duration = Duration::from_millis(25);
 
+/// Longest wait of a pull that ends claims. Until its reply, a stop and a drain have to assume that the owner still has them.
+const CLOSING_WAIT_MAX: Duration = Duration::from_millis(250);
+
 /// Limits of the time between two requests for the voter lease. Between them, it is a quarter of the time that a renewal gives.
 const VOTER_INTERVAL_MIN: Duration = Duration::from_millis(500);
 const VOTER_INTERVAL_MAX: Duration = Duration::from_secs(2);
@@ -361,12 +364,13 @@ impl JobPuller {
 
     /// Returns the time for which the next pull may wait at the owner.
     fn allowed_wait(&self, now: Instant, pull: &JobPull) -> Duration {
+        let ends_claims = self.open_claims > self.running.len() + self.deferred.len();
         let awaits_news = if self.running.is_empty() {
             // The claims that the pull only names have results. Unless those are deferred, the next pull has to bring them.
             (pull.slots > 0 || pull.defers_reports) && pull.held.len() == self.deferred.len()
         } else {
             // Invariant 6: the owner has no claim whose attempt has ended.
-            self.results.is_empty() && self.open_claims <= self.running.len() + self.deferred.len()
+            self.results.is_empty() && !ends_claims
         };
         // At the start and after a failure, the worker has to learn soon whether the queue responds.
         let has_contact = match self.progress {
@@ -382,7 +386,8 @@ impl JobPuller {
             Some(renewed_at) if self.has_claims() => renewed_at,
             _ => now,
         };
-        (since + self.lease / 5).saturating_duration_since(now).min(PULL_INTERVAL)
+        let wait_max = if ends_claims { CLOSING_WAIT_MAX } else { PULL_INTERVAL };
+        (since + self.lease / 5).saturating_duration_since(now).min(wait_max)
     }
 
     /// Returns the next pull, with the whole state of the worker.

@@ -488,9 +488,8 @@ pub(crate) fn decode_jobs(row: &str, value: &[u8]) -> Result<Vec<JobEntry>, Erro
     }
 
     // A second pass finds the stored bytes of each job.
-    let malformed = |error: &dyn std::fmt::Display| {
-        Error::Undecodable(format!("{row} is no list of jobs: {error}"))
-    };
+    let malformed =
+        |error: &dyn fmt::Display| Error::Undecodable(format!("{row} is no list of jobs: {error}"));
     let mut rest = value;
     rmp::decode::read_array_len(&mut rest).map_err(|error| malformed(&error))?;
     for job in &mut jobs {

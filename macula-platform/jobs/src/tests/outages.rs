@@ -95,6 +95,8 @@ async fn worker_without_claims_stops_soon_although_its_owner_is_out_of_reach() {
     for (outage, time_max) in [(MS, 500 * MS), (2 * SECOND, 150 * MS)] {
         let mut cluster = start().await;
         end_rest(&cluster).await;
+        // Meanwhile the worker learns that the result of its last job is stored.
+        sleep(300 * MS).await;
         cluster.nodes.world.group.wires.cut_pair(WORKER, OWNER, true);
         sleep(outage).await;
 

@@ -1,5 +1,6 @@
 //! Bodies: MessagePack with named fields, written straight into a buffer and read with caps.
 
+use std::cell::Cell;
 use std::io::Write;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -14,11 +15,16 @@ use super::scan::{DEPTH_CAP, check_single_value, split_first, validate};
 use super::stack::{StackMeasurement, StackPosition, TOO_DEEP};
 use crate::escape::is_hidden;
 
-/// Initial capacity of a buffer, in bytes. Most bodies fit without growing it.
-const BODY_LEN_USUAL: usize = 256;
+/// Capacity of [`SCRATCH`], in bytes. Most bodies fit.
+const SCRATCH_LEN: usize = 1_024;
 
 /// Maximum length of the text of a decoding error, in characters.
 pub(super) const REASON_CHARS_MAX: usize = 256;
+
+thread_local! {
+    /// Empty buffer in which this thread encodes its next value.
+    static SCRATCH: Cell<BytesMut> = Cell::default();
+}
 
 /// Destination of encoded bytes.
 ///
@@ -197,9 +203,32 @@ pub fn to_body_within<T: Serialize + ?Sized>(
     value: &T,
     limits: &Limits,
 ) -> Result<Bytes, EncodeError> {
-    let mut out = BytesMut::with_capacity(BODY_LEN_USUAL.min(limits.frame_len_max));
+    let mut out = take_scratch();
     write_body(&mut out, value, limits)?;
-    Ok(out.freeze())
+    Ok(release_scratch(out).freeze())
+}
+
+/// Returns an empty buffer for one value. A value that is encoded meanwhile, as a part of that one, gets a new buffer.
+fn take_scratch() -> BytesMut {
+    let mut scratch = SCRATCH.try_with(Cell::take).unwrap_or_default();
+    scratch.reserve(SCRATCH_LEN);
+    scratch
+}
+
+/// Returns the content of the scratch buffer.
+///
+/// A short value is copied into one allocation of its exact length, which becomes [`Bytes`] without a second one. A long
+/// value takes the buffer with it, so that the thread keeps no large buffer.
+fn release_scratch(mut scratch: BytesMut) -> BytesMut {
+    if scratch.len() > SCRATCH_LEN {
+        return scratch;
+    }
+
+    let content = BytesMut::from(&*scratch);
+    scratch.clear();
+    // A thread that ends needs no buffer any more.
+    SCRATCH.try_with(|own| own.set(scratch)).ok();
+    content
 }
 
 /// Encodes a body as [`to_body`] does, into a buffer whose content is replaced.
@@ -228,13 +257,9 @@ pub fn write_body<T: Serialize + ?Sized>(
 /// As [`body_len`].
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Bytes, SerializeError> {
     // The length is not counted first, because some values can be serialized only once.
-    let mut out = BytesMut::with_capacity(BODY_LEN_USUAL);
+    let mut out = take_scratch();
     append(BodySink::Buffer(&mut out), value)?;
-    // A buffer that is freed whole stays in the allocator's cache of this thread.
-    if out.len() <= BODY_LEN_USUAL {
-        return Ok(Bytes::copy_from_slice(&out));
-    }
-    Ok(Vec::from(out).into_boxed_slice().into())
+    Ok(Vec::from(release_scratch(out)).into_boxed_slice().into())
 }
 
 /// Decodes a body, after its [validation](validate).
@@ -294,7 +319,34 @@ fn reason(error: &rmp_serde::decode::Error) -> String {
 mod tests {
     use std::io::Write as _;
 
-    use super::{BodySink, BodyWriter, BytesMut, StackPosition, TOO_DEEP, body_len, encode};
+    use super::{
+        BodySink, BodyWriter, BytesMut, SCRATCH, SCRATCH_LEN, StackPosition, TOO_DEEP, body_len,
+        decode, encode, to_body,
+    };
+
+    #[test]
+    fn short_body_has_no_spare_capacity_and_long_body_leaves_no_buffer() {
+        let short = to_body("short", usize::MAX).unwrap();
+        assert_eq!(Vec::from(short).capacity(), 6);
+
+        to_body(&"x".repeat(100 * SCRATCH_LEN), usize::MAX).unwrap();
+        assert_eq!(SCRATCH.take().capacity(), 0);
+    }
+
+    #[test]
+    fn value_may_encode_another_while_it_is_encoded() {
+        struct NestedEncoding;
+
+        impl serde::Serialize for NestedEncoding {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_bytes(&encode("inner").unwrap())
+            }
+        }
+
+        let outer = encode(&("outer", NestedEncoding)).unwrap();
+        let (name, inner): (&str, &[u8]) = decode(&outer).unwrap();
+        assert_eq!((name, decode::<&str>(inner).unwrap()), ("outer", "inner"));
+    }
 
     #[test]
     fn body_sink_takes_all_bytes_of_one_write() {

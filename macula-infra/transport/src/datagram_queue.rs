@@ -20,6 +20,8 @@ const IDLE_CAPACITY: usize = 16 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct DatagramQueue {
     queued: Mutex<QueuedDatagrams>,
+    /// Envelopes of the last [`drain`](Self::drain), in whose memory writers continue after the next one.
+    drained: Mutex<Vec<(DatagramAddresses, usize)>>,
     reader: AtomicWaker,
 }
 
@@ -60,19 +62,17 @@ impl DatagramQueue {
     /// Passes all datagrams to a callback. Writers continue in the memory of `buffer` meanwhile. Returns false if
     /// there was none.
     pub(super) fn drain(&self, buffer: &mut Vec<u8>, on_datagram: OnDatagram<'_>) -> bool {
-        // A buffer shrinks slowly, so that a transfer does not allocate it again and again.
-        if buffer.len() < buffer.capacity() / 64 {
-            buffer.shrink_to(IDLE_CAPACITY.max(buffer.capacity() / 2));
-        }
-        buffer.clear();
+        let mut envelopes = self.drained.lock();
+        recycle(&mut envelopes);
+        recycle(buffer);
 
         let mut queued = self.queued.lock();
         std::mem::swap(&mut queued.bytes, buffer);
-        let envelopes = std::mem::take(&mut queued.envelopes);
+        std::mem::swap(&mut queued.envelopes, &mut envelopes);
         drop(queued);
 
         let mut rest = buffer.as_mut_slice();
-        for (envelope, len) in &envelopes {
+        for (envelope, len) in envelopes.iter() {
             let (payload, more) = rest.split_at_mut(*len);
             on_datagram(*envelope, payload);
             rest = more;
@@ -81,9 +81,35 @@ impl DatagramQueue {
     }
 }
 
+/// Empties a buffer for its next use. A buffer shrinks slowly, so that a transfer does not allocate it again and again.
+fn recycle<T>(buffer: &mut Vec<T>) {
+    if buffer.len() < buffer.capacity() / 64 {
+        let idle_capacity = IDLE_CAPACITY / size_of::<T>();
+        buffer.shrink_to(idle_capacity.max(buffer.capacity() / 2));
+    }
+    buffer.clear();
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{DatagramAddresses, DatagramQueue, QUEUE_LEN_MAX};
+    use super::{DATAGRAMS_MAX, DatagramAddresses, DatagramQueue, IDLE_CAPACITY, QUEUE_LEN_MAX};
+
+    #[test]
+    fn datagram_queue_reuses_its_buffers_and_shrinks_them_after_a_burst() {
+        let queue = DatagramQueue::default();
+        let envelope = DatagramAddresses::of(([10, 0, 0, 1], 1).into());
+        let mut buffer = Vec::new();
+        for count in [DATAGRAMS_MAX; 2].into_iter().chain([1; 32]) {
+            (0..count).for_each(|_| queue.push(envelope, &[0; 100]));
+            assert!(queue.drain(&mut buffer, &mut |_, _| {}));
+        }
+
+        let queued = queue.queued.lock();
+        let envelopes_len = queued.envelopes.capacity() * size_of::<(DatagramAddresses, usize)>();
+        for len in [buffer.capacity(), queued.bytes.capacity(), envelopes_len] {
+            assert!((1..=IDLE_CAPACITY).contains(&len), "a buffer has {len} bytes");
+        }
+    }
 
     #[test]
     fn datagram_queue_keeps_order_and_loses_datagrams_beyond_its_limit() {

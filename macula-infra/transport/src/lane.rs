@@ -18,7 +18,9 @@ mod sender;
 
 pub use super::connection::TypedStream;
 pub use super::wire::{BULK, Lane};
-pub use bulk::{BULKS_MAX, BodyReader, BodyStreams, BulkError, BulkReader, BulkSender};
+pub use bulk::{
+    BULKS_MAX, BodyInTransit, BodyReader, BodyStreams, BulkError, BulkReader, BulkSender,
+};
 pub(super) use reader::receive;
 pub use reader::{FrameReader, ReadError};
 pub use sender::{FrameWriter, SendFrameError};

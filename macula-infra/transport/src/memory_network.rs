@@ -2,7 +2,7 @@
 //!
 //! A paused runtime jumps to its next timer, so idle time costs nothing. The network of turmoil steps through each
 //! millisecond instead. Datagrams arrive at once and in order, and are lost only if no socket has their address, unless their sender
-//! has a [limited bandwidth](MemoryNetwork::limit_bandwidth).
+//! has a [limited bandwidth](MemoryNetwork::limit_bandwidth) or [random latencies](MemoryNetwork::reorder).
 
 use core::task::{Context, Poll};
 use std::collections::BTreeMap;
@@ -12,6 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::random::SeededRng;
 use parking_lot::Mutex;
 use tokio::time::sleep_until;
 
@@ -36,6 +37,20 @@ struct LimitedUplink {
     byte_time: Duration,
     /// Time at which all accepted datagrams have left.
     free_at: Instant,
+    /// Maximum of the random latency of a datagram.
+    latency_max: Duration,
+    entropy: SeededRng,
+}
+
+impl Default for LimitedUplink {
+    fn default() -> Self {
+        Self {
+            byte_time: Duration::ZERO,
+            free_at: TokioClock.now(),
+            latency_max: Duration::ZERO,
+            entropy: SeededRng::from_seed(1),
+        }
+    }
 }
 
 impl LimitedUplink {
@@ -46,7 +61,9 @@ impl LimitedUplink {
             return None;
         }
         self.free_at = self.free_at.max(now) + self.byte_time * u32::try_from(len).ok()?;
-        Some(self.free_at)
+
+        let latency_max_us = u64::try_from(self.latency_max.as_micros()).ok()?;
+        Some(self.free_at + Duration::from_micros(self.entropy.gen_range(latency_max_us + 1)))
     }
 }
 
@@ -54,7 +71,12 @@ impl MemoryNetwork {
     /// Limits the bytes that a host sends in a second, to all others together.
     pub fn limit_bandwidth(&self, host: IpAddr, bytes_per_s: u32) {
         let byte_time = Duration::from_secs(1) / bytes_per_s.max(1);
-        self.uplinks.lock().insert(host, LimitedUplink { byte_time, free_at: TokioClock.now() });
+        self.uplinks.lock().entry(host).or_default().byte_time = byte_time;
+    }
+
+    /// Gives each datagram of a host a random latency, so that later ones overtake earlier ones.
+    pub fn reorder(&self, host: IpAddr, latency_max: Duration) {
+        self.uplinks.lock().entry(host).or_default().latency_max = latency_max;
     }
 
     /// Disconnects all sockets that a host has now. They neither send nor receive any more.

@@ -25,6 +25,9 @@ pub(crate) use winsock::UdpSocketState;
 /// True if a socket of both families takes only the options of IPv6, also for packets of IPv4.
 pub(crate) const DUAL_STACK_NEEDS_IPV6_OPTIONS: bool = cfg!(target_vendor = "apple");
 
+/// Number of datagrams that one system call receives. Linux returns fewer only if the socket has no more.
+pub(crate) const RECEIVED_AT_ONCE: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
+
 /// Maximum number of bytes that wait in the system without having been sent.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const SYSTEM_UNSENT_MAX: u32 = 16 * 1024;

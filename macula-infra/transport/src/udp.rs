@@ -1,6 +1,7 @@
 //! UDP socket of the system, with segmentation offload and the local address of each datagram.
 
 use core::task::{Context, Poll};
+use std::array;
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,7 +14,7 @@ use tokio::io::Interest;
 
 use super::datagrams::{DATAGRAM_LEN_MAX, DatagramAddresses, DatagramSocket, OnDatagram, Segments};
 use super::sockets::canonical;
-use crate::os::{AsyncUdpSocket, DUAL_STACK_NEEDS_IPV6_OPTIONS, UdpSocketState};
+use crate::os::{AsyncUdpSocket, DUAL_STACK_NEEDS_IPV6_OPTIONS, RECEIVED_AT_ONCE, UdpSocketState};
 
 /// UDP socket that is registered with the current runtime.
 pub(super) struct SystemSocket {
@@ -42,6 +43,25 @@ impl SystemSocket {
             IpAddr::V4(ip) if self.address.is_ipv6() => ip.to_ipv6_mapped().into(),
             ip => ip,
         }
+    }
+
+    /// Receives datagrams with one system call, and returns their number.
+    fn receive_into(
+        &self,
+        buffers: &mut [IoSliceMut<'_>; RECEIVED_AT_ONCE],
+        received: &mut [RecvMeta; RECEIVED_AT_ONCE],
+    ) -> usize {
+        let mut count = 0;
+        let call = || {
+            count = self.state.load().recv((&self.socket).into(), buffers, received)?;
+            // An unused buffer shows that the socket is empty, so no further call has to find that out. Tokio keeps
+            // the readiness if a datagram has arrived since the beginning of this call.
+            if count < RECEIVED_AT_ONCE { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+        };
+
+        // Windows reports the closed port of an earlier receiver here. The socket stays readable after such an error.
+        drop(self.socket.try_io(Interest::READABLE, call));
+        count
     }
 
     fn transmit(&self, transmit: &Transmit<'_>) -> io::Result<()> {
@@ -77,29 +97,28 @@ impl DatagramSocket for SystemSocket {
     }
 
     fn receive(&self, buffer: &mut Vec<u8>, on_datagram: OnDatagram<'_>) -> bool {
-        buffer.resize(DATAGRAM_LEN_MAX, 0);
-        let mut received = [RecvMeta::default()];
-        let result = self.socket.try_io(Interest::READABLE, || {
-            self.state.load().recv(
-                (&self.socket).into(),
-                &mut [IoSliceMut::new(buffer)],
-                &mut received,
-            )
-        });
-        // Windows reports the closed port of an earlier receiver here. The socket stays readable after such an error.
-        let ([meta], Ok(1..)) = (received, result) else { return false };
+        // Pages of zeros take no memory until a datagram needs them.
+        if buffer.len() != RECEIVED_AT_ONCE * DATAGRAM_LEN_MAX {
+            *buffer = vec![0; RECEIVED_AT_ONCE * DATAGRAM_LEN_MAX];
+        }
+        let mut parts = buffer.chunks_mut(DATAGRAM_LEN_MAX);
+        let mut buffers = array::from_fn(|_| IoSliceMut::new(parts.next().unwrap_or_default()));
+        let mut received = [RecvMeta::default(); RECEIVED_AT_ONCE];
+        let count = self.receive_into(&mut buffers, &mut received);
 
-        let envelope = DatagramAddresses {
-            remote: canonical(meta.addr),
-            local: meta.dst_ip.map(|ip| ip.to_canonical()),
-            ecn: meta.ecn.map_or(0, |ecn| ecn as u8),
-        };
+        for (meta, bytes) in received.iter().zip(&mut buffers).take(count) {
+            let envelope = DatagramAddresses {
+                remote: canonical(meta.addr),
+                local: meta.dst_ip.map(|ip| ip.to_canonical()),
+                ecn: meta.ecn.map_or(0, |ecn| ecn as u8),
+            };
 
-        // The system joins consecutive datagrams of one sender (GRO).
-        let segments =
-            buffer.get_mut(..meta.len).unwrap_or_default().chunks_mut(meta.stride.max(1));
-        segments.for_each(|segment| on_datagram(envelope, segment));
-        true
+            // The system joins consecutive datagrams of one sender (GRO).
+            let segments =
+                bytes.get_mut(..meta.len).unwrap_or_default().chunks_mut(meta.stride.max(1));
+            segments.for_each(|segment| on_datagram(envelope, segment));
+        }
+        count > 0
     }
 
     fn send(&self, Segments { envelope, bytes, segment_len }: Segments<'_>) -> bool {
@@ -158,6 +177,40 @@ impl DatagramSocket for SystemSocket {
         {
             self.send_one(envelope, payload);
             drop(set(usual));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::net::UdpSocket;
+
+    use futures_util::FutureExt as _;
+
+    use super::{DatagramSocket as _, RECEIVED_AT_ONCE, SystemSocket};
+    use crate::harness::completes;
+
+    #[tokio::test]
+    async fn socket_is_known_to_be_empty_after_a_call_that_leaves_a_buffer_unused() {
+        let bind = || UdpSocket::bind("127.0.0.1:0").unwrap();
+        let (socket, peer) = (SystemSocket::new(bind()).unwrap(), bind());
+        let readable = || poll_fn(|cx| socket.poll_readable(cx));
+        let mut buffer = Vec::new();
+
+        // The second burst needs two calls, and the readiness has to last for both.
+        for burst in [&[1][..], &[2, 3, 4], &[5]] {
+            for number in burst {
+                peer.send_to(&[*number], socket.address).unwrap();
+            }
+            let mut received = Vec::new();
+            while received != burst {
+                completes(readable()).await.unwrap();
+                socket.receive(&mut buffer, &mut |_, payload| received.push(payload[0]));
+            }
+            if RECEIVED_AT_ONCE > 1 {
+                assert!(readable().now_or_never().is_none(), "the socket counts as readable");
+            }
         }
     }
 }

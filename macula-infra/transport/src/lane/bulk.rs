@@ -143,13 +143,32 @@ impl BulkSender {
     ///
     /// Dropping the future resets the stream, and the peer discards the body.
     pub async fn send<T: Serialize + ?Sized>(
+        self,
+        head: (MessageKind, HeaderFlags, u64),
+        about: &T,
+        body: Bytes,
+        limits: &Limits,
+    ) -> Result<(), BulkError> {
+        self.send_tracked(head, about, body, limits).await.map(drop)
+    }
+
+    /// Sends as [`send`](Self::send) does, and returns the means to wait until the body has arrived.
+    ///
+    /// # Errors
+    ///
+    /// [`BulkError`].
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`send`](Self::send).
+    pub async fn send_tracked<T: Serialize + ?Sized>(
         mut self,
         (kind, flags, id): (MessageKind, HeaderFlags, u64),
         about: &T,
         body: Bytes,
         limits: &Limits,
-    ) -> Result<(), BulkError> {
-        let Some(stream) = &mut self.stream.0 else { return Ok(()) };
+    ) -> Result<BodyInTransit, BulkError> {
+        let Some(stream) = &mut self.stream.0 else { return Ok(BodyInTransit(None)) };
         let mut head = BytesMut::from(&[BULK][..]);
         encode_frame(&mut head, kind, flags, id, about, limits)?;
 
@@ -166,8 +185,20 @@ impl BulkSender {
         }
 
         stream.finish().map_err(|error| BulkError::from_quic(&error))?;
-        self.stream.0 = None;
-        Ok(())
+        Ok(BodyInTransit(self.stream.0.take()))
+    }
+}
+
+/// Long body that the QUIC stack has accepted. The stack goes on sending it if this is dropped.
+#[derive(Debug)]
+pub struct BodyInTransit(Option<SendStream>);
+
+impl BodyInTransit {
+    /// Waits until the peer has acknowledged the whole body or has stopped its stream, or the connection has ended.
+    pub async fn ended(self) {
+        if let Some(mut stream) = self.0 {
+            stream.close().await.ok();
+        }
     }
 }
 

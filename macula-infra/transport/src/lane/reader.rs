@@ -1,17 +1,10 @@
 //! The receiving end of a lane.
 
-use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::task::{Context, Poll, ready};
-
 use bytes::Bytes;
 use macula_core::wire::{Frame, FrameDecoder, HeaderFlags, Limits, MalformedFrame, MessageKind};
 use s2n_quic::stream::ReceiveStream;
 
 use crate::close::Closed;
-
-/// Maximum number of chunks that are received at once.
-const CHUNKS_MAX: usize = 32;
 
 /// Reason why a lane cannot be read any further.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -71,10 +64,6 @@ pub(super) async fn receive_some(
 #[derive(Debug)]
 pub struct FrameReader {
     stream: ReceiveStream,
-    /// Received chunks that the decoder has not got yet. Holds no memory while the lane is idle.
-    chunks: VecDeque<Bytes>,
-    /// True once the peer has finished the lane.
-    is_finished: bool,
     decoder: FrameDecoder,
 }
 
@@ -83,7 +72,7 @@ impl FrameReader {
     pub(crate) fn new(stream: ReceiveStream, first: Bytes, limits: Limits) -> Self {
         let mut decoder = FrameDecoder::new(limits);
         decoder.push(first);
-        Self { stream, chunks: VecDeque::new(), is_finished: false, decoder }
+        Self { stream, decoder }
     }
 
     /// Returns the next frame. `None` once the peer has finished the lane.
@@ -100,16 +89,13 @@ impl FrameReader {
             if let Some(frame) = self.decoder.next_frame()? {
                 return Ok(Some(frame));
             }
-            if let Some(chunk) = self.chunks.pop_front() {
-                self.decoder.push(chunk);
-            } else if self.is_finished {
+
+            // The library joins consecutive packets, so one chunk mostly has all that has arrived.
+            let Some(chunk) = receive(&mut self.stream).await? else {
                 self.decoder.finish()?;
                 return Ok(None);
-            } else {
-                // The buffer of an idle lane is released.
-                self.chunks = VecDeque::new();
-                poll_fn(|context| self.poll_receive(context)).await?;
-            }
+            };
+            self.decoder.push(chunk);
         }
     }
 
@@ -117,15 +103,5 @@ impl FrameReader {
     /// and id.
     pub fn next_like(&mut self, last: (MessageKind, HeaderFlags, u64)) -> Option<Frame> {
         self.decoder.next_frame_like(last)
-    }
-
-    /// Receives all available chunks at once.
-    fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ReadError>> {
-        let mut chunks = [const { Bytes::new() }; CHUNKS_MAX];
-        let received = ready!(self.stream.poll_receive_vectored(&mut chunks, context));
-        let (count, is_open) = received.map_err(|error| ReadError::from_quic(&error))?;
-        self.is_finished = !is_open;
-        self.chunks.extend(chunks.into_iter().take(count));
-        Poll::Ready(Ok(()))
     }
 }

@@ -44,6 +44,9 @@ const WRITE_LEN: usize = 8 * 1024;
 /// Initial capacity of a lane's buffer, in bytes.
 const BUFFER_LEN: usize = 4 * 1024;
 
+/// Maximum capacity of a buffer that a lane uses for further frames, in bytes.
+const KEPT_LEN_MAX: usize = 32 * 1024;
+
 /// Reason why a lane did not accept a frame. Nothing was sent.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum SendFrameError {
@@ -88,9 +91,8 @@ struct LaneQueue {
 
 impl LaneQueue {
     /// Returns true if a write should wait for further frames.
-    fn is_loaded(&self) -> bool {
-        self.pending.len() < WRITE_LEN
-            && self.last_write.is_some_and(|at| TokioClock.now() < at + LOAD_WINDOW)
+    fn is_loaded(&self, now: Instant) -> bool {
+        self.pending.len() < WRITE_LEN && self.last_write.is_some_and(|at| now < at + LOAD_WINDOW)
     }
 }
 
@@ -214,7 +216,14 @@ impl FrameWriter {
         if queue.pending.capacity() == 0 {
             queue.pending.reserve(BUFFER_LEN);
         }
-        encode(&mut queue.pending, &shared.limits.limits)?;
+        let capacity = queue.pending.capacity();
+        if let Err(error) = encode(&mut queue.pending, &shared.limits.limits) {
+            // A body is encoded before its length is known, so one that fits no frame may have grown the buffer.
+            if queue.pending.capacity() > capacity.max(KEPT_LEN_MAX) {
+                queue.pending = BytesMut::from(&*queue.pending);
+            }
+            return Err(error.into());
+        }
 
         match shared.sending_runtime(&queue) {
             Some(program) => shared.flush_on(&program, queue),
@@ -231,9 +240,11 @@ impl Shared {
             State::Idle(mut stream) => {
                 // The clocks of simulated runtimes differ by a part of a millisecond, which no seed repeats.
                 let own_clock = cfg!(feature = "turmoil").then(|| self.runtime.enter());
-                let is_loaded = may_wait && queue.is_loaded();
-                queue.last_write = Some(TokioClock.now());
+                let now = TokioClock.now();
                 drop(own_clock);
+
+                let is_loaded = may_wait && queue.is_loaded(now);
+                queue.last_write = Some(now);
 
                 let written =
                     if is_loaded { Ok(false) } else { write(&mut stream, &mut queue.pending) };
@@ -293,7 +304,7 @@ impl Shared {
                 if self.limits.writes_apart {
                     first_frame(&mut queue.pending)
                 } else {
-                    queue.pending.split().freeze()
+                    all_frames(&mut queue.pending)
                 }
             };
 
@@ -312,6 +323,13 @@ impl Shared {
     }
 }
 
+/// Removes all pending frames. A large buffer goes with them, because its rest would keep all of it in memory.
+fn all_frames(pending: &mut BytesMut) -> Bytes {
+    let is_large = pending.capacity() > KEPT_LEN_MAX;
+    let frames = if is_large { std::mem::take(pending) } else { pending.split() };
+    frames.freeze()
+}
+
 /// Removes the first pending frame.
 fn first_frame(pending: &mut BytesMut) -> Bytes {
     let header = pending.first_chunk().map(FixedHeader::decode);
@@ -327,7 +345,7 @@ fn write(stream: &mut SendStream, pending: &mut BytesMut) -> Result<bool, Closed
         Poll::Ready(Err(error)) => return Err(closed(&error)),
         Poll::Ready(Ok(_)) | Poll::Pending => return Ok(false),
     }
-    stream.send_data(pending.split().freeze()).map_err(|error| closed(&error))?;
+    stream.send_data(all_frames(pending)).map_err(|error| closed(&error))?;
     Ok(true)
 }
 
@@ -337,8 +355,37 @@ fn closed(error: &s2n_quic::stream::Error) -> Closed {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use tokio::sync::mpsc;
     use tokio::task::JoinSet;
+
+    use super::{FrameWriter, HeaderFlags, KEPT_LEN_MAX, Lane, MessageKind};
+    use crate::Config;
+    use crate::harness::{BarePeer, completes, endpoint};
+
+    #[tokio::test]
+    async fn lane_keeps_no_large_buffer_after_a_long_body_or_a_burst() {
+        let (endpoint, _incoming) = endpoint(1, 1).await;
+        let dialler = BarePeer::dial(2, 1, endpoint.listening()[0]).await;
+        let limits = Config::default().connection_limits();
+        let writer = FrameWriter::new(Arc::clone(&dialler.handle), Lane::Rpc, limits, None);
+        let head = (MessageKind(0x10), HeaderFlags::default(), 1);
+        let capacity = || writer.0.queue.lock().pending.capacity();
+
+        writer.send(head, &"x".repeat(1 << 20)).unwrap_err();
+        assert!(capacity() <= KEPT_LEN_MAX, "a refused body has left {} bytes", capacity());
+
+        // The frames pile up while the lane is opened.
+        (0..9).for_each(|_| writer.send_raw(head, &[0; 50_000]).unwrap());
+        completes(async {
+            while !writer.0.queue.lock().pending.is_empty() {
+                tokio::task::yield_now().await;
+            }
+        })
+        .await;
+        assert!(capacity() <= KEPT_LEN_MAX, "a burst has left {} bytes", capacity());
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn writer_task_runs_after_tasks_that_were_ready() {

@@ -53,7 +53,7 @@ impl Shared {
             queue.batch.singles_left = SINGLES_MAX;
             return;
         }
-        if queue.batch.singles_left == 0 && !queue.is_loaded() {
+        if queue.batch.singles_left == 0 && !queue.is_loaded(TokioClock.now()) {
             return self.send_here(queue);
         }
 

@@ -5,6 +5,8 @@
 //! one task dials it. If a frame cannot be sent, its sender is notified once. A sent frame may
 //! still be lost with its connection, so a protocol that needs a response waits for one.
 
+mod transfers;
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt::Debug;
@@ -12,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, HEADER_LEN, HeaderFlags, MessageKind, from_body};
 use macula_infra_transport::contact::Contact;
@@ -19,11 +22,12 @@ use macula_infra_transport::lane::{BodyReader, Lane};
 use macula_infra_transport::memory::{MemoryPermit, MemoryPurpose};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
 
 use crate::link::{ConnectionGuard, PeerConnection};
 use crate::pacing::DialPacer;
 use crate::pool::Pool;
+pub use transfers::ContentKey;
+use transfers::{BodyAdmission, BodyTransfer, BodyTransfers};
 
 /// Maximum number of peers that are dialled at once.
 const DIALS_MAX: usize = 256;
@@ -34,14 +38,15 @@ const UNVERIFIED_DIALS_MAX: usize = DIALS_MAX / 2;
 /// Maximum number of frames that wait for one peer.
 const WAITING_MAX: usize = 64;
 
-/// Maximum number of long bodies in transfer.
-const LONG_MAX: usize = 256;
+/// Maximum time that frames wait for a connection.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum time that frames wait for a connection, and that the transfer of a long body takes.
-const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time that a received long body waits for memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for receiving a long body.
-const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time for the transfer of a long body. Its stream notices a silent peer much earlier, so this limit only has to
+/// end a transfer that the peer drags out. At 4 Mbit/s, it suffices for all bodies of 1 MiB that a connection admits.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A frame for a peer.
 #[derive(derive_more::Debug)]
@@ -55,6 +60,8 @@ pub struct OutgoingFrame {
     pub id: u64,
     /// Encoded body.
     pub body: Bytes,
+    /// Identity of a message that may be repeated. A long body is not sent while a copy of it is on its way.
+    pub content: Option<ContentKey>,
     /// Called if the frame was not sent.
     pub unsent: Box<dyn FnOnce() + Send>,
 }
@@ -75,15 +82,15 @@ pub async fn read_long_body(
     len_max: usize,
 ) -> Option<(Bytes, MemoryPermit)> {
     let BulkHeader { len } = from_body(&header.body, link.limits()).ok()?;
-    let read = body.read((len, len_max), link.memory(), (MemoryPurpose::Message, READ_TIMEOUT));
-    tokio::time::timeout(READ_TIMEOUT, read).await.ok()?.ok()
+    let read = body.read((len, len_max), link.memory(), (MemoryPurpose::Message, MEMORY_TIMEOUT));
+    tokio::time::timeout(TRANSFER_TIMEOUT, read).await.ok()?.ok()
 }
 
 impl OutgoingFrame {
     /// Sends the frame on a link's lane, or reports that the lane is full. A long body gets a
     /// stream of its own.
-    fn send_on(self, in_flight: ConnectionGuard, bodies: &Arc<Semaphore>) {
-        let link = Arc::clone(in_flight.link());
+    fn send_on(self, in_flight: ConnectionGuard, bodies: &BodyTransfers) {
+        let link = in_flight.link();
         if self.body.len() + HEADER_LEN <= link.limits().frame_len_max {
             let head = (self.kind, HeaderFlags::default(), self.id);
             if link.lane(self.lane).send_raw(head, &self.body).is_err() {
@@ -92,19 +99,35 @@ impl OutgoingFrame {
             return;
         }
 
-        let Ok(permit) = Arc::clone(bodies).try_acquire_owned() else { return (self.unsent)() };
-        drop(tokio::spawn(async move {
-            let header = BulkHeader { len: u64::try_from(self.body.len()).unwrap_or(u64::MAX) };
-            let head = (self.kind, HeaderFlags::default(), self.id);
-            let sending = async {
-                let stream = link.bulks().open().await.ok()?;
-                stream.send(head, &header, self.body, link.limits()).await.ok()
-            };
-            if !matches!(tokio::time::timeout(SEND_TIMEOUT, sending).await, Ok(Some(()))) {
-                (self.unsent)();
+        match bodies.admit(link.id, self.content) {
+            BodyAdmission::Admitted(transfer) => {
+                drop(tokio::spawn(self.send_long(in_flight, transfer)));
             }
-            drop((in_flight, permit));
-        }));
+            // The first copy arrives, or its own `unsent` is called.
+            BodyAdmission::Repeated => {}
+            BodyAdmission::Full => (self.unsent)(),
+        }
+    }
+
+    /// Sends the body on a stream of its own, and keeps `transfer` until the peer has the body.
+    async fn send_long(self, in_flight: ConnectionGuard, transfer: BodyTransfer) {
+        let deadline = (TokioClock.now() + TRANSFER_TIMEOUT).into();
+        let link = in_flight.link();
+        let header = BulkHeader { len: u64::try_from(self.body.len()).unwrap_or(u64::MAX) };
+        let head = (self.kind, HeaderFlags::default(), self.id);
+        let sending = async {
+            let permit = transfer.permit().await?;
+            let stream = link.bulks().open().await.ok()?;
+            let body = stream.send_tracked(head, &header, self.body, link.limits()).await.ok()?;
+            Some((permit, body))
+        };
+        let Ok(Some((_permit, body))) = tokio::time::timeout_at(deadline, sending).await else {
+            return (self.unsent)();
+        };
+
+        // The frame counts as sent, like one that a lane has accepted.
+        drop(in_flight);
+        drop(tokio::time::timeout_at(deadline, body.ended()).await);
     }
 }
 
@@ -113,15 +136,13 @@ impl OutgoingFrame {
 pub struct FrameSender {
     pool: Pool,
     waiting: Arc<Mutex<BTreeMap<NodeId, Vec<OutgoingFrame>>>>,
-    /// Limits the long bodies in transfer.
-    long_bodies: Arc<Semaphore>,
+    long_bodies: BodyTransfers,
     pacer: Option<Arc<DialPacer>>,
 }
 
 impl FrameSender {
     pub fn new(pool: Pool) -> Self {
-        let long_bodies = Arc::new(Semaphore::new(LONG_MAX));
-        Self { pool, waiting: Arc::default(), long_bodies, pacer: None }
+        Self { pool, waiting: Arc::default(), long_bodies: BodyTransfers::default(), pacer: None }
     }
 
     /// Creates a sender whose dials are paced while the machine lacks CPU.
@@ -180,7 +201,7 @@ impl FrameSender {
             }
             self.pool.link(peer).await
         };
-        let linked = tokio::time::timeout(SEND_TIMEOUT, linking).await;
+        let linked = tokio::time::timeout(DIAL_TIMEOUT, linking).await;
 
         let frames = queue.take();
         match linked {

@@ -17,7 +17,7 @@ use macula_core::stopping::{DrainHold, DrainSignal};
 use macula_core::supervision::{Start, Worker};
 use macula_infra_peers::access::AuthorizerInternals as _;
 use macula_infra_peers::actor_inbox::AttachGuard;
-use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
+use macula_infra_peers::outbound::{ContentKey, FrameSender, OutgoingFrame};
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
 use ractor::Actor;
@@ -27,10 +27,12 @@ use tokio::task::JoinSet;
 use super::client::{ORPHANS_HOLD, PubSub};
 use super::message::{DeadLetter, DeliveryReport, DropReason, Priority};
 use super::proto::api::{Input, Output, PossibleLoss, PubSubIdentity, ReceivedJob, UnsentMessage};
+use super::proto::broadcast::PlumtreeMessage;
 use super::proto::event_run::EventRun;
 use super::proto::ids::{FlowId, PublisherIncarnation, SessionId, SubId, Ticket};
 use super::proto::message::{DeliveryFailure, SessionMessage};
 use super::proto::receipt::ReaderReceipt;
+use super::proto::retained::ReplicaMessage;
 use super::proto::rights::TopicRights;
 use super::proto::sharding::CROWDED_AT;
 use super::proto::state::PubSubState;
@@ -255,6 +257,23 @@ fn lane(message: &SessionMessage) -> Lane {
     }
 }
 
+/// Returns the identity of a message that can be long, and that is repeated until it has arrived.
+fn content(session: SessionId, message: &SessionMessage) -> Option<ContentKey> {
+    match message {
+        // A long message is alone in its batch, so the first position identifies it.
+        SessionMessage::Batch(batch) => Some(ContentKey::of((session, batch.flow, batch.first))),
+        SessionMessage::TreeMessage {
+            tree,
+            message: PlumtreeMessage::Gossip { sequence, .. },
+            ..
+        } => Some(ContentKey::of((tree, sequence))),
+        SessionMessage::Retained(ReplicaMessage::Value(value)) => {
+            Some(ContentKey::of((&value.topic, value.at, value.by, value.is_offered)))
+        }
+        _ => None,
+    }
+}
+
 impl PubSubEffects {
     fn send(&self, to: NodeId, session: SessionId, message: &SessionMessage) {
         let (kind, body) = match wire::encode(message) {
@@ -268,7 +287,9 @@ impl PubSubEffects {
             actor.send_unbounded(Input::Unsent { to, session, kind: unsent_kind });
         });
 
-        let frame = OutgoingFrame { lane: lane(message), kind, id: session.0, body, unsent };
+        let content = content(session, message);
+        let frame =
+            OutgoingFrame { lane: lane(message), kind, id: session.0, body, content, unsent };
         self.frames.send(&Contact::new(to, []), frame);
     }
 

@@ -183,7 +183,8 @@ impl DhtEffects {
                 actor.send_unbounded(undelivered(RequestId(id)));
             }
         });
-        self.frames.send(to, OutgoingFrame { lane: Lane::Rpc, kind, id, body, unsent });
+        self.frames
+            .send(to, OutgoingFrame { lane: Lane::Rpc, kind, id, body, content: None, unsent });
     }
 }
 

@@ -161,8 +161,14 @@ impl Effects<Swim> for MembershipEffects {
                     let unsent = Box::new(move || {
                         actor.send(Input::Undelivered { to: node });
                     });
-                    let frame =
-                        OutgoingFrame { lane: Lane::Control, kind: MESSAGE, id: 0, body, unsent };
+                    let frame = OutgoingFrame {
+                        lane: Lane::Control,
+                        kind: MESSAGE,
+                        id: 0,
+                        body,
+                        content: None,
+                        unsent,
+                    };
                     self.frames.send(&to, frame);
                 }
                 Err(error) => tracing::error!(%error, "failed to encode a membership message"),

@@ -175,7 +175,10 @@ impl Relay {
     ) {
         let Some(frames) = self.0.frames.read().clone() else { return unsent() };
         let to = Contact::new(relay, frames.pool().book().addresses(relay));
-        frames.send(&to, OutgoingFrame { lane: Lane::Relay, kind, id: 0, body, unsent });
+        frames.send(
+            &to,
+            OutgoingFrame { lane: Lane::Relay, kind, id: 0, body, content: None, unsent },
+        );
     }
 
     /// Returns the relays at which this node has a reservation.

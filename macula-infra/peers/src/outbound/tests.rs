@@ -37,7 +37,7 @@ impl Unsent {
         let unsent = Box::new(move || {
             unsent.0.fetch_add(1, Ordering::Relaxed);
         });
-        OutgoingFrame { lane: Lane::Rpc, kind: KIND, id: 1, body, unsent }
+        OutgoingFrame { lane: Lane::Rpc, kind: KIND, id: 1, body, content: None, unsent }
     }
 
     fn count(&self) -> usize {
@@ -158,7 +158,7 @@ async fn long_frame_is_reported_unsent_on_closed_connection() {
     peer.closed().await;
     let (report, reported) = tokio::sync::oneshot::channel();
     let (body, unsent) = (vec![0; 100_000].into(), Box::new(move || report.send(()).unwrap()));
-    let frame = OutgoingFrame { lane: Lane::Rpc, kind: KIND, id: 3, body, unsent };
+    let frame = OutgoingFrame { lane: Lane::Rpc, kind: KIND, id: 3, body, content: None, unsent };
     assert_eq!(format!("{frame:?}"), format!("OutgoingFrame {{ kind: {KIND:?}, id: 3 }}"));
     frame.send_on(in_flight, &sender_of(&node).long_bodies);
     assert_eq!(reported.await, Ok(()));

@@ -1,6 +1,7 @@
 //! Topics over several nodes, with real connections between them.
 
 mod handling;
+mod slow_links;
 
 use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};

@@ -39,6 +39,7 @@ fn send(from: &Node, to: &Node, kind: u8, id: u64, body: Bytes) {
         kind: MessageKind(kind),
         id,
         body,
+        content: None,
         unsent: Box::new(|| {}),
     };
     let frames = FrameSender::new(from.infra.mesh.calling.pool.clone());

@@ -6,6 +6,7 @@ mod monitors;
 pub(crate) mod peers;
 mod replies;
 mod streams;
+mod urgent;
 
 use std::time::Duration;
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use tokio::runtime::{self, Handle};
 
 /// Maximum number of wake-ups in a batch.
@@ -99,12 +100,13 @@ struct CollectedWakes {
     own: runtime::Id,
     /// Runtime of the first wake-up.
     other: Option<Handle>,
-    wakes: Vec<Box<dyn FnOnce() + Send>>,
+    /// Without load, a poll has one wake-up at most.
+    wakes: SmallVec<[Box<dyn FnOnce() + Send>; 1]>,
 }
 
 impl CollectedWakes {
-    const fn new(own: runtime::Id) -> Self {
-        Self { own, other: None, wakes: Vec::new() }
+    fn new(own: runtime::Id) -> Self {
+        Self { own, other: None, wakes: SmallVec::new() }
     }
 }
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::names::{LocateError, NamedHandle};
-use crate::remote::{CallError, Context, RemoteHandle, ReplyTo, ServeError};
+use crate::remote::{CallError, Context, RemoteHandle, ReplyTo, ServeError, procedure};
 use crate::rpc::{
     Advertisement, Broadcast, CallOptions, Options, ProcedureBuilder, ProcedureProvider,
     RequestBuilder, Rpc, StreamReceiver, StreamSender, set_unless_default,
@@ -131,7 +131,7 @@ impl Rpc {
         Q: Serialize + Sync,
         R: DeserializeOwned,
     {
-        self.exchange(topic, &self.encode(request)?, &CallOptions::default()).await
+        self.exchange(procedure(topic), &self.encode(request)?, &CallOptions::default()).await
     }
 
     #[deprecated(note = "use `request`, with its options")]
@@ -145,7 +145,7 @@ impl Rpc {
         Q: Serialize + Sync,
         R: DeserializeOwned,
     {
-        self.exchange(topic, &self.encode(request)?, options).await
+        self.exchange(procedure(topic), &self.encode(request)?, options).await
     }
 
     #[deprecated(note = "use `request(..).broadcast()`")]
@@ -158,7 +158,7 @@ impl Rpc {
     where
         Q: Serialize + Sync,
     {
-        self.start_broadcast(topic, &self.encode(request)?, options).await
+        self.start_broadcast(procedure(topic), &self.encode(request)?, options).await
     }
 
     #[deprecated(note = "use `stream`")]

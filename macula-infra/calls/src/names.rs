@@ -46,7 +46,7 @@ use crate::remote::{
 };
 use caller::{ProviderSearch, ProviderShortage, candidate};
 use found::{CachedNodes, FoundNodes, Freshness, LookupWait, NameLookup, ResolverCache};
-use proto::load_balancer::{CandidateProvider, LoadBalancer};
+use proto::load_balancer::{CallCandidates, LoadBalancer};
 
 /// Maximum age of a result on which all callers should agree.
 const RECENT: Duration = Duration::from_millis(1_500);
@@ -164,7 +164,8 @@ impl Resolver {
                 return Ok(self.0.calling.node());
             }
 
-            let mut search = ProviderSearch::new(self, name, TokioClock.now() + DEFAULT_TIMEOUT);
+            let now = TokioClock.now();
+            let mut search = ProviderSearch::new(self, name, now, now + DEFAULT_TIMEOUT);
             let (mut providers, _) = self.listed(name, Freshness::Within(RECENT)).await;
             while providers.is_empty() && search.again(ProviderShortage::Missing).await.is_some() {
                 (providers, _) = self.listed(name, Freshness::Within(RECENT)).await;
@@ -215,7 +216,11 @@ impl Resolver {
         needed: Freshness,
     ) -> (Vec<AnnouncedProvider>, Option<LocateError>) {
         let began = TokioClock.now();
-        let FoundNodes { nodes, checked_at, lookup_error } = self.lookup(name, needed, None).await;
+        let (known, wait) = self.cached(began, name, needed);
+        let FoundNodes { nodes, checked_at, lookup_error } = match wait {
+            Some(wait) => wait_for_lookup(wait, None).await.unwrap_or(known),
+            None => known,
+        };
 
         let is_outdated = checked_at.is_none_or(|at| at + RECENT < began);
         let (nodes, lookup_error) = match lookup_error {
@@ -240,44 +245,29 @@ impl Resolver {
     }
 
     /// Returns the same nodes as [`with_own`](Self::with_own), as the candidates of a call.
-    fn candidates(&self, name: &str, others: &[AnnouncedProvider]) -> Vec<CandidateProvider> {
+    fn candidates(&self, name: &str, others: &[AnnouncedProvider]) -> CallCandidates {
         let own = self.0.calling.served.metadata(name);
         let own = own.map(|metadata| candidate(self.0.calling.node(), &metadata));
         let others = others.iter().map(|other| candidate(other.node, &other.metadata));
-        let mut candidates: Vec<_> = others.chain(own).collect();
+        let mut candidates: CallCandidates = others.chain(own).collect();
         candidates.sort_unstable_by_key(|candidate| candidate.node);
         candidates
     }
 
     /// Returns the other nodes that are known to serve a name, without waiting for a lookup.
     pub fn cached_providers(&self, name: &str) -> Arc<[AnnouncedProvider]> {
-        let (known, _wait) = self.cached(name, Freshness::Within(found::TTL));
+        let (known, _wait) = self.cached(TokioClock.now(), name, Freshness::Within(found::TTL));
         known.nodes
     }
 
-    /// Returns the other nodes that serve a name. After `deadline`, the result may be older than needed.
-    async fn lookup(&self, name: &str, needed: Freshness, deadline: Option<Instant>) -> FoundNodes {
-        let (known, wait) = self.cached(name, needed);
-        let Some(LookupWait { mut result, until }) = wait else { return known };
-        let until = until.into_iter().chain(deadline).min();
-
-        // Boxed, since most calls need no wait.
-        let found = Box::pin(async move {
-            let found = async { result.wait_for(Option::is_some).await.ok()?.clone() };
-            match until {
-                Some(until) => tokio::time::timeout_at(until.into(), found).await.ok()?,
-                None => found.await,
-            }
-        });
-        found.await.unwrap_or(known)
-    }
-
     /// Reads the cache, and starts the lookup that it demands.
-    fn cached(&self, name: &str, needed: Freshness) -> (FoundNodes, Option<LookupWait>) {
-        let mut cache = self.0.found.lock();
-        let CachedNodes { known, start, wait } = cache.get(TokioClock.now(), name, needed);
-        drop(cache);
-
+    fn cached(
+        &self,
+        now: Instant,
+        name: &str,
+        needed: Freshness,
+    ) -> (FoundNodes, Option<LookupWait>) {
+        let CachedNodes { known, start, wait } = self.0.found.lock().get(now, name, needed);
         if let Some(lookup) = start {
             drop(tokio::spawn(self.clone().find(lookup)));
         }
@@ -387,6 +377,16 @@ impl Resolver {
 
     pub(crate) fn remote(&self, node: NodeId) -> Remote {
         self.0.calling.remote(node)
+    }
+}
+
+/// Waits for the result of a lookup, at most until `deadline`.
+async fn wait_for_lookup(wait: LookupWait, deadline: Option<Instant>) -> Option<FoundNodes> {
+    let LookupWait { mut result, until } = wait;
+    let found = async { result.wait_for(Option::is_some).await.ok()?.clone() };
+    match until.into_iter().chain(deadline).min() {
+        Some(until) => tokio::time::timeout_at(until.into(), found).await.ok()?,
+        None => found.await,
     }
 }
 

@@ -9,6 +9,7 @@
 //!
 //! A [`Monitor`] reports the end of an actor on another node, or of the node, exactly once.
 
+mod cancellation;
 mod client;
 mod context;
 mod drain;
@@ -20,6 +21,7 @@ pub mod metrics;
 mod monitor;
 mod node;
 mod outbound;
+mod pending;
 #[doc(hidden)]
 pub mod reply;
 mod reply_queue;
@@ -28,6 +30,7 @@ mod session;
 #[doc(hidden)]
 pub mod wire;
 
+pub(crate) use cancellation::CallCancellation;
 pub(crate) use client::DEFAULT_TIMEOUT;
 #[expect(clippy::module_name_repetitions, reason = "the type is used by its name alone")]
 pub use client::RemoteHandle;

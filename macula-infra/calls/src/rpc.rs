@@ -24,6 +24,7 @@ mod handler;
 #[doc(hidden)]
 pub mod metrics;
 mod options;
+mod procedure_names;
 mod proto;
 mod serving;
 #[doc(hidden)]

@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 
 use super::description::Description;
 use super::error::LocateError;
-use super::found::{Freshness, TTL};
+use super::found::{FoundNodes, Freshness, TTL};
 use super::proto::attempts::{AttemptResult, CallAttempts, CallPlan, CallStep};
 use super::proto::balance::Balance;
-use super::proto::load_balancer::{CandidateProvider, LoadBalancer, SelectError};
-use super::{RECENT, Resolver, allows_failover, metrics, slow_directory};
+use super::proto::load_balancer::{CallCandidates, CandidateProvider, LoadBalancer, SelectError};
+use super::{RECENT, Resolver, allows_failover, metrics, slow_directory, wait_for_lookup};
 use crate::remote::{CallError, Headers, Interruption, Unavailability, as_procedure, inherited};
 
 /// Name and deadline of a call.
@@ -27,6 +27,7 @@ pub(crate) struct CallTarget {
     pub(crate) name: Arc<str>,
     pub(crate) headers: Headers,
     pub(crate) timeout: Duration,
+    pub(crate) began: Instant,
     pub(crate) deadline: Instant,
 }
 
@@ -41,7 +42,8 @@ impl CallTarget {
     /// Returns the target of a call that begins now, within the call that the current task answers.
     pub(crate) fn new(name: Arc<str>, timeout: Duration, headers: Headers) -> Self {
         let (timeout, headers) = inherited(timeout, headers);
-        Self { name, headers, timeout, deadline: TokioClock.now() + timeout }
+        let began = TokioClock.now();
+        Self { name, headers, timeout, began, deadline: began + timeout }
     }
 
     /// Returns the reason why a name without providers is unavailable.
@@ -58,16 +60,17 @@ pub(crate) struct NamedCall<'a> {
     pub(crate) names: &'a Resolver,
     pub(crate) target: &'a CallTarget,
     pub(crate) policy: &'a CallPolicy,
+    /// Time at which the caller starts this search for a provider.
+    pub(crate) began: Instant,
 }
 
 impl<'a> NamedCall<'a> {
     /// Returns the providers that have not left the mesh, or all of them if all have left. The
     /// directory names a node for some minutes after it has left, and the node may be back.
-    fn candidates(&self, mut candidates: Vec<CandidateProvider>) -> Vec<CandidateProvider> {
-        let gone: Vec<_> =
-            candidates.extract_if(.., |candidate| self.names.has_gone(candidate.node)).collect();
-        if candidates.is_empty() {
-            candidates = gone;
+    fn candidates(&self, mut candidates: CallCandidates) -> CallCandidates {
+        let is_present = |candidate: &CandidateProvider| !self.names.has_gone(candidate.node);
+        if candidates.len() > 1 && candidates.iter().any(is_present) {
+            candidates.retain(|candidate| is_present(candidate));
         }
 
         if self.policy.balance == Balance::First {
@@ -90,8 +93,8 @@ impl<'a> NamedCall<'a> {
         &self,
         attempt: impl Fn(NodeId, usize) -> F,
     ) -> Result<T, CallError> {
-        let Self { target, policy, .. } = *self;
-        let mut search = ProviderSearch::new(self.names, &target.name, target.deadline);
+        let Self { names, target, policy, began } = *self;
+        let mut search = ProviderSearch::new(names, &target.name, began, target.deadline);
         let plan = CallPlan {
             procedure: Arc::clone(&target.name),
             candidates: self.candidates(search.first(&policy.balance).await),
@@ -104,7 +107,7 @@ impl<'a> NamedCall<'a> {
         let mut call = CallAttemptsGuard { balancer, attempts: CallAttempts::new(plan) };
         let first = pin!(None);
         let mut pending = PendingAttempts { first, first_node: None, hedged: Vec::new() };
-        let mut step = call.step(CallAttempts::start);
+        let mut step = call.attempts.start(search.now, &mut balancer.lock());
         let mut failure = None;
         // Label of the next attempt in the metrics. The first attempt is not counted.
         let mut reason = None;
@@ -321,10 +324,12 @@ impl ProviderShortage {
 pub(super) struct ProviderSearch<'a> {
     names: &'a Resolver,
     name: &'a str,
+    began: Instant,
+    deadline: Instant,
+    /// Current time. The clock is read again only after a wait.
+    now: Instant,
     /// Earliest beginning of the next lookup that can tell the call anything new.
     since: Instant,
-    /// End of all waits. The rest of the call's time is for its request.
-    until: Instant,
     /// Beginning of a lookup that finds all names that were served before the call.
     published_at: Option<Instant>,
     /// Outcome of the last repeated lookup. `None` before the first one has ended.
@@ -335,14 +340,19 @@ pub(super) struct ProviderSearch<'a> {
 }
 
 impl<'a> ProviderSearch<'a> {
-    pub(super) fn new(names: &'a Resolver, name: &'a str, deadline: Instant) -> Self {
-        let since = TokioClock.now();
-        let until = deadline - deadline.saturating_duration_since(since) / 8;
+    pub(super) const fn new(
+        names: &'a Resolver,
+        name: &'a str,
+        now: Instant,
+        deadline: Instant,
+    ) -> Self {
         Self {
             names,
             name,
-            since,
-            until,
+            began: now,
+            deadline,
+            now,
+            since: now,
             published_at: None,
             outcome: None,
             is_over: false,
@@ -350,10 +360,26 @@ impl<'a> ProviderSearch<'a> {
         }
     }
 
+    /// Returns the end of all waits. The rest of the call's time is for its request.
+    fn until(&self) -> Instant {
+        self.deadline - self.deadline.saturating_duration_since(self.began) / 8
+    }
+
+    /// Returns the other nodes that serve the name. At the end of the waits, the result may be older than needed.
+    async fn lookup(&mut self, needed: Freshness) -> FoundNodes {
+        let (known, wait) = self.names.cached(self.now, self.name, needed);
+        let Some(wait) = wait else { return known };
+
+        // Boxed, since most calls need no wait.
+        let found = Box::pin(wait_for_lookup(wait, Some(self.until()))).await;
+        self.now = TokioClock.now();
+        found.unwrap_or(known)
+    }
+
     /// Returns the providers for the first attempt.
     ///
     /// A draining node is its own provider only if it knows no other.
-    pub(super) async fn first(&mut self, balance: &Balance) -> Vec<CandidateProvider> {
+    pub(super) async fn first(&mut self, balance: &Balance) -> CallCandidates {
         let is_draining = self.names.calling().served.is_draining();
         if *balance == Balance::First && !is_draining {
             // A node that serves the name itself needs no directory, unless it does not take the request.
@@ -369,13 +395,12 @@ impl<'a> ProviderSearch<'a> {
     }
 
     /// Returns the providers of the cache, which is first renewed if it is too old.
-    async fn known(&self, is_recent: bool) -> Vec<CandidateProvider> {
+    async fn known(&mut self, is_recent: bool) -> CallCandidates {
         let needed = Freshness::Within(if is_recent { RECENT } else { TTL });
-        let mut found = self.names.lookup(self.name, needed, Some(self.until)).await;
+        let mut found = self.lookup(needed).await;
         if is_recent && found.checked_at.is_none() {
             // The directory is slow, and this node would choose itself without a result.
-            let needed = Freshness::Since(self.since);
-            found = self.names.lookup(self.name, needed, Some(self.until)).await;
+            found = self.lookup(Freshness::Since(self.since)).await;
         }
 
         let mut providers = self.names.candidates(self.name, &found.nodes);
@@ -396,15 +421,14 @@ impl<'a> ProviderSearch<'a> {
     }
 
     /// Looks up the providers again. Returns `None` if no further lookup can help the call.
-    pub(super) async fn again(
-        &mut self,
-        shortage: ProviderShortage,
-    ) -> Option<Vec<CandidateProvider>> {
+    pub(super) async fn again(&mut self, shortage: ProviderShortage) -> Option<CallCandidates> {
+        self.now = TokioClock.now();
+
         // The call has tried only this node, so the cache may know others without a lookup.
         if std::mem::take(&mut self.is_local) {
             return Some(self.known(false).await);
         }
-        if self.is_over || TokioClock.now() >= self.until {
+        if self.is_over || self.now >= self.until() {
             return None;
         }
 
@@ -414,10 +438,9 @@ impl<'a> ProviderSearch<'a> {
             }
             ProviderShortage::Failing => Freshness::Within(REFUSED_AGE_MAX),
         };
-        let found = self.names.lookup(self.name, needed, Some(self.until)).await;
+        let found = self.lookup(needed).await;
 
-        let published_at =
-            *self.published_at.get_or_insert_with(|| TokioClock.now() + PUBLICATION_TIMEOUT);
+        let published_at = *self.published_at.get_or_insert(self.now + PUBLICATION_TIMEOUT);
         match found.checked_at.filter(|began| *began >= self.since) {
             Some(began) => {
                 // Only a missing provider is worth further lookups, and only until its publication

@@ -133,7 +133,8 @@ impl<Q, R> NamedHandle<Q, R> {
         let policy =
             CallPolicy { balance: self.balance.clone(), attempts_max: usize::MAX, hedges: false };
 
-        let call = NamedCall { names: &self.names, target: &target, policy: &policy };
+        let call =
+            NamedCall { names: &self.names, target: &target, policy: &policy, began: target.began };
         let reply = request_until_ready(call, &body, self.waits).await?;
         decode(&reply, self.names.calling().body_len_max())
     }
@@ -145,12 +146,14 @@ async fn request_until_ready(
     body: &Bytes,
     waits: bool,
 ) -> Result<Bytes, CallError> {
+    let has_time = || TokioClock.now() + RETRY_DELAY < call.target.deadline;
+    let mut began = call.began;
     loop {
-        let response = NamedCall { ..call }.request(body).await;
-        let is_over = TokioClock.now() + RETRY_DELAY >= call.target.deadline;
+        let response = NamedCall { began, ..call }.request(body).await;
         match response {
-            Err(CallError::Unavailable(reason)) if waits && may_end(&reason) && !is_over => {
+            Err(CallError::Unavailable(reason)) if waits && may_end(&reason) && has_time() => {
                 tokio::time::sleep(RETRY_DELAY).await;
+                began = TokioClock.now();
             }
             response => return response,
         }

@@ -8,12 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_infra_peers::link::PeerConnection;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 
 use super::node::CallContext;
-use super::session::{Calls, ExpectedResponse};
+use super::pending::ExpectedResponse;
+use super::session::Calls;
 use super::wire::FIRST_KIND;
 
 /// Name of the hold by which a drain waits for calls.
@@ -92,17 +93,11 @@ impl CallContext {
 /// Sends a drain notice, and waits for its confirmation. Earlier releases confirm it as an unsupported frame.
 async fn notify_peer(link: &Arc<PeerConnection>) {
     let Some(calls) = link.session::<Calls>(FIRST_KIND) else { return };
-    let id = calls.next_id();
-    let (caller, confirmed) = oneshot::channel();
-    let expected = ExpectedResponse::Reply {
-        caller,
-        timeout: CONFIRMATION_WAIT_MAX,
-        runtime: Handle::current(),
-    };
+    let deadline = TokioClock.now() + CONFIRMATION_WAIT_MAX;
+    let (expected, confirmed) = ExpectedResponse::reply(CONFIRMATION_WAIT_MAX, deadline);
 
-    if calls.expect(link, id, expected).is_ok() {
+    if let Ok(id) = calls.expect(link, expected) {
         calls.send_drain_notice(link, id);
-        drop(tokio::time::timeout(CONFIRMATION_WAIT_MAX, confirmed).await);
-        calls.forget(id);
+        drop(confirmed.await);
     }
 }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
+use super::cancellation::CallCancellation;
 use super::error::{CallError, CallErrorInternals as _, CallRefusal, Interruption};
 use super::metrics;
 use super::reply::{
@@ -45,8 +46,31 @@ pub(crate) const CALL_LEN: usize = 4 * 1024;
 
 /// Open request, until the lane has accepted its response.
 struct InboundCallEntry {
-    cancelled: CancellationToken,
+    stage: InboundStage,
     _guard: ConnectionGuard,
+}
+
+/// Work on an open request that a cancellation has to stop.
+enum InboundStage {
+    /// The handler has the call, or has queued its response.
+    Handling(Weak<InboundCall>),
+    /// A task sends the response on a stream of its own.
+    Sending(CancellationToken),
+    Cancelled,
+}
+
+impl InboundStage {
+    fn cancel(self) {
+        match self {
+            Self::Handling(call) => {
+                if let Some(call) = call.upgrade() {
+                    call.cancel();
+                }
+            }
+            Self::Sending(task) => task.cancel(),
+            Self::Cancelled => {}
+        }
+    }
 }
 
 /// Sink for the urgent requests of a peer: short ones to a port that have come on the control lane. Their responses take that lane too.
@@ -131,7 +155,7 @@ impl InboundCalls {
             }
             // A caller that has reset the stream needs no response.
             Err(ReadError::Reset) => {
-                call.cancel();
+                self.cancel(about.id);
                 call.refuse(&call.timed_out());
             }
             Err(error) => {
@@ -182,24 +206,8 @@ impl InboundCalls {
         let sink: Arc<dyn CallResponseSink> =
             if is_urgent { Arc::new(UrgentResponses(me)) } else { me };
 
-        let busy = |reason| Err(CallError::Refused(CallRefusal::Busy(reason)));
-        let cancelled = CancellationToken::new();
-        {
-            let mut open = self.open.lock();
-            if open.len() >= open_max || open.contains_key(&id) {
-                return busy(format!(
-                    "the maximum of {REQUESTS_MAX} open requests of one node is reached"
-                ));
-            }
-            if self.queue.is_high() && !is_urgent {
-                return busy("too many responses are unread".to_owned());
-            }
-            let guard = link.acquire_for_peer();
-            open.insert(id, InboundCallEntry { cancelled: cancelled.clone(), _guard: guard });
-        }
-
         let timeout = Duration::from_millis(request.within_ms).min(WAIT_MAX);
-        Ok(Arc::new(InboundCall::new(InboundCallParts {
+        let call = Arc::new(InboundCall::new(InboundCallParts {
             id,
             caller: link.node(),
             peer: Some(Arc::clone(link.opener())),
@@ -207,32 +215,50 @@ impl InboundCalls {
             deadline: arrived + timeout,
             headers: request.headers.as_deref().cloned().unwrap_or_default(),
             depth: request.depth.unwrap_or(0),
-            cancelled,
+            cancellation: CallCancellation::default(),
             sink,
-        })))
+        }));
+
+        let busy = |reason| Err(CallError::Refused(CallRefusal::Busy(reason)));
+        let mut open = self.open.lock();
+        if open.len() >= open_max || open.contains_key(&id) {
+            return busy(format!(
+                "the maximum of {REQUESTS_MAX} open requests of one node is reached"
+            ));
+        }
+        if self.queue.is_high() && !is_urgent {
+            return busy("too many responses are unread".to_owned());
+        }
+
+        let stage = InboundStage::Handling(Arc::downgrade(&call));
+        open.insert(id, InboundCallEntry { stage, _guard: link.acquire_for_peer() });
+        Ok(call)
     }
 
     /// Cancels a request, since its caller no longer waits.
     pub(super) fn cancel(&self, id: u64) {
-        if let Some(cancelled) = self.cancelled(id) {
-            cancelled.cancel();
-        }
+        self.advance(id, InboundStage::Cancelled).cancel();
     }
 
     /// Cancels all requests, since the connection has ended.
     pub(super) fn close(&self) {
         let open = std::mem::take(&mut *self.open.lock());
         for call in open.into_values() {
-            call.cancelled.cancel();
+            call.stage.cancel();
         }
     }
 
-    fn cancelled(&self, id: u64) -> Option<CancellationToken> {
-        self.open.lock().get(&id).map(|call| call.cancelled.clone())
+    /// Sets the stage of a request, and returns the previous one. A request that is cancelled or unknown stays cancelled.
+    fn advance(&self, id: u64, next: InboundStage) -> InboundStage {
+        let mut open = self.open.lock();
+        match open.get_mut(&id).map(|call| &mut call.stage) {
+            Some(InboundStage::Cancelled) | None => InboundStage::Cancelled,
+            Some(stage) => std::mem::replace(stage, next),
+        }
     }
 
     fn is_cancelled(&self, id: u64) -> bool {
-        self.cancelled(id).is_none_or(|cancelled| cancelled.is_cancelled())
+        self.open.lock().get(&id).is_none_or(|call| matches!(call.stage, InboundStage::Cancelled))
     }
 
     /// Refuses a request that was not opened.
@@ -313,7 +339,11 @@ impl InboundCalls {
 
     /// Sends a response that is too long for a frame, for as long as its caller waits.
     fn send_long(&self, link: Arc<PeerConnection>, id: u64, body: Bytes) {
-        let Some(cancelled) = self.cancelled(id) else { return };
+        let cancelled = CancellationToken::new();
+        let previous = self.advance(id, InboundStage::Sending(cancelled.clone()));
+        if matches!(previous, InboundStage::Cancelled) {
+            return self.sent(id, true);
+        }
         let Some(me) = self.me.upgrade() else { return };
 
         let len = body.len();

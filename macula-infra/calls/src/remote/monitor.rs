@@ -16,7 +16,8 @@ use tokio::task::AbortHandle;
 use super::error::{CallError, Interruption, Unavailability};
 use super::node::Remote;
 use super::outbound::send_frame;
-use super::session::{Calls, ExpectedResponse, lost};
+use super::pending::ExpectedResponse;
+use super::session::{Calls, lost};
 use super::wire::{DEMONITOR, FIRST_KIND, MONITOR, MonitorNotification, MonitorRequest};
 
 /// Timeout for moving a monitor to another connection.
@@ -238,13 +239,9 @@ impl RemoteWatch {
 
         let unsupported = || CallError::Unsupported("monitors".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;
-        let id = calls.next_id();
         let (first, confirmed) = oneshot::channel();
-        calls.expect(
-            &link,
-            id,
-            ExpectedResponse::Monitor { confirmation: Some(first), notification: last },
-        )?;
+        let expected = ExpectedResponse::Monitor { confirmation: Some(first), notification: last };
+        let id = calls.expect(&link, expected)?;
 
         // The watch exists before the request is sent, so that its drop removes the monitor after
         // an error or a cancellation. The confirmation has the incarnation.

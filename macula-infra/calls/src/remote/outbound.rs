@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,18 +19,18 @@ use macula_infra_transport::lane::{BulkError, BulkSender, Lane, SendFrameError};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
+use super::cancellation::CallCancellation;
 use super::context::{inherited, nested_depth};
 use super::error::{CallError, Interruption, Unavailability};
 use super::headers::{Headers, TRACEPARENT};
 use super::node::CallContext;
+use super::pending::{ExpectedResponse, ResponseReceiver};
 use super::reply::{CallResponseSink, Encodes, InboundCall, InboundCallParts, encode_response};
 use super::serve::{InboundRequest, is_port};
-use super::session::{Calls, ExpectedResponse, lost};
+use super::session::Calls;
 use super::wire::{BULK, CALL, CANCEL, CallRequest, FIRST_KIND, URGENT_LEN_MAX};
 use crate::trace;
 
@@ -162,40 +162,29 @@ impl<'a> OutboundCall<'a> {
         deadline: Instant,
     ) -> Result<Bytes, CallError> {
         if self.node == self.calling.node() {
-            let response = Box::pin(self.call_local(body.clone(), deadline));
-            let response = tokio::time::timeout_at(deadline.into(), response);
-            return response.await.unwrap_or(Err(CallError::TimedOut { within: self.timeout }));
+            let response = self.call_local(body.clone(), deadline);
+            let response = Box::pin(tokio::time::timeout_at(deadline.into(), response));
+            return response.await.unwrap_or(Err(self.timed_out()));
         }
 
-        let guard = match guard.or_else(|| self.calling.pool.try_acquire(self.node)) {
-            Some(guard) => guard,
-            None => Box::pin(self.connect(deadline)).await?,
+        let (guard, time_left) = match guard.or_else(|| self.calling.pool.try_acquire(self.node)) {
+            Some(guard) => (guard, self.timeout),
+            None => (Box::pin(self.connect(deadline)).await?, time_until(deadline)),
         };
 
         let link = guard.link();
         let unsupported = || CallError::Unsupported("calls".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;
-        let id = calls.next_id();
-        let (sender, response) = oneshot::channel();
-        calls.expect(
-            link,
-            id,
-            ExpectedResponse::Reply {
-                caller: sender,
-                timeout: self.timeout,
-                runtime: Handle::current(),
-            },
-        )?;
+        let (expected, response) = ExpectedResponse::reply(self.timeout, deadline);
+        let id = calls.expect(link, expected)?;
 
-        let mut request = PendingRemoteRequest {
-            call: self,
-            guard,
-            id,
-            deadline,
-            is_open: false,
-            is_answered: false,
-        };
-        request.run(body, response).await
+        let stage = RequestStage::Unsent;
+        let mut request = PendingRemoteRequest { call: self, link, calls, id, deadline, stage };
+        request.run(body, time_left, response).await
+    }
+
+    const fn timed_out(&self) -> CallError {
+        CallError::TimedOut { within: self.timeout }
     }
 
     /// Returns the number of handlers that wait for this call. Ports call no procedures, so they do not count.
@@ -250,7 +239,6 @@ impl<'a> OutboundCall<'a> {
         context.served.authorize_own_call(self.name)?;
 
         let (sender, response) = oneshot::channel();
-        let cancelled = CancellationToken::new();
         let len_max = context.body_len_max();
         let call = Arc::new(InboundCall::new(InboundCallParts {
             id: 0,
@@ -260,27 +248,40 @@ impl<'a> OutboundCall<'a> {
             deadline,
             headers: self.headers.clone(),
             depth: self.depth(),
-            cancelled: cancelled.clone(),
+            cancellation: CallCancellation::default(),
             sink: Arc::new(LocalCaller { response: Mutex::new(Some(sender)), len_max }),
         }));
 
-        // Notifies the handler when the caller has gone.
-        let _guard = cancelled.drop_guard();
+        let _guard = LocalCallGuard(Arc::downgrade(&call));
         context.served.dispatch(self.name, InboundRequest::new(call, body, len_max));
         response.await.unwrap_or(Err(CallError::Interrupted(Interruption::Dropped)))
     }
 }
 
+fn time_until(deadline: Instant) -> Duration {
+    deadline.saturating_duration_since(TokioClock.now())
+}
+
 /// Call under way. Dropping it without a response cancels the request at the other node.
 struct PendingRemoteRequest<'a> {
     call: &'a OutboundCall<'a>,
-    guard: ConnectionGuard,
+    link: &'a PeerConnection,
+    calls: &'a Calls,
     id: u64,
     deadline: Instant,
-    /// True while the other node may know the request and work on it.
-    is_open: bool,
-    /// True once the response has come, so that the connection no longer expects it.
-    is_answered: bool,
+    stage: RequestStage,
+}
+
+#[derive(Clone, Copy)]
+enum RequestStage {
+    /// The connection expects a response, but the other node does not know the request.
+    Unsent,
+    /// The connection expects a response, and the other node may work on the request.
+    Sent,
+    /// The deadline has passed. The other node may still work on the request.
+    Expired,
+    /// The response has come, or the connection has ended.
+    Ended,
 }
 
 impl PendingRemoteRequest<'_> {
@@ -288,31 +289,41 @@ impl PendingRemoteRequest<'_> {
     async fn run(
         &mut self,
         body: &Bytes,
-        response: oneshot::Receiver<Result<Bytes, CallError>>,
+        time_left: Duration,
+        mut response: ResponseReceiver,
     ) -> Result<Bytes, CallError> {
-        let deadline = self.deadline.into();
-        let stream = if self.try_send(body).is_ok() {
+        let stream = if self.try_send(body, time_left).is_ok() {
             None
         } else {
-            let sent = tokio::time::timeout_at(deadline, Box::pin(self.send(body))).await;
-            sent.map_err(|_elapsed| CallError::queue_full(self.guard.link().node()))??
+            let sent = Box::pin(tokio::time::timeout_at(self.deadline.into(), self.send(body)));
+            sent.await.map_err(|_elapsed| CallError::queue_full(self.link.node()))??
+        };
+        self.stage = RequestStage::Sent;
+
+        // The response may come before the end of a long body: a node that rejects the request stops reading it.
+        let response = match stream {
+            Some(stream) => tokio::select! {
+                biased;
+                response = &mut response => response,
+                sent = Box::pin(self.send_body(stream, body)) => {
+                    sent?;
+                    response.await
+                }
+            },
+            None => response.await,
         };
 
-        self.is_open = true;
-        let response =
-            tokio::time::timeout_at(deadline, pin!(self.receive(body, stream, response))).await;
-        let timed_out = Err(CallError::TimedOut { within: self.call.timeout });
-        let response = response.unwrap_or(timed_out);
-
-        // After a timeout the other node may still work on the request, so the drop cancels it.
-        self.is_answered = response.is_ok();
-        self.is_open = matches!(response, Err(CallError::TimedOut { .. }));
+        let Ok(response) = response else {
+            self.stage = RequestStage::Expired;
+            return Err(self.call.timed_out());
+        };
+        self.stage = RequestStage::Ended;
         response
     }
 
     /// Sends the request in a frame, if the lane has capacity now.
-    fn try_send(&self, body: &[u8]) -> Result<(), SendFrameError> {
-        let link = self.guard.link();
+    fn try_send(&self, body: &[u8], time_left: Duration) -> Result<(), SendFrameError> {
+        let link = self.link;
         let len = body.len();
         let max = link.limits().frame_len_max;
         if len > max {
@@ -320,7 +331,7 @@ impl PendingRemoteRequest<'_> {
         }
 
         let head = (CALL, HeaderFlags::default(), self.id);
-        let request = self.request(body, None);
+        let request = self.request(body, None, time_left);
         let is_urgent = self.call.is_urgent && len <= URGENT_LEN_MAX;
         if is_urgent && link.lane(Lane::Control).send(head, &request).is_ok() {
             return Ok(());
@@ -331,10 +342,10 @@ impl PendingRemoteRequest<'_> {
     /// Sends a request that fits in a frame. For a longer one, returns the stream for its body, on
     /// which nothing was sent.
     async fn send(&self, body: &[u8]) -> Result<Option<BulkSender>, CallError> {
-        let link = self.guard.link();
+        let link = self.link;
         let waits_for_capacity = self.call.waits_for_capacity;
         loop {
-            match self.try_send(body) {
+            match self.try_send(body, time_until(self.deadline)) {
                 Ok(()) => return Ok(None),
                 Err(SendFrameError::Full { .. }) if waits_for_capacity => {
                     link.lane(Lane::Rpc).room().await;
@@ -352,9 +363,13 @@ impl PendingRemoteRequest<'_> {
         link.bulks().open().await.map(Some).map_err(|closed| CallError::unsent(&closed))
     }
 
-    fn request<'a>(&'a self, body: &'a [u8], bulk_len: Option<u64>) -> CallRequest<'a> {
-        let left = self.deadline.saturating_duration_since(TokioClock.now());
-        let within_ms = u64::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
+    fn request<'a>(
+        &'a self,
+        body: &'a [u8],
+        bulk_len: Option<u64>,
+        time_left: Duration,
+    ) -> CallRequest<'a> {
+        let within_ms = u64::try_from(time_left.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
         let headers = &self.call.headers;
         let depth = self.call.depth();
         CallRequest {
@@ -367,50 +382,44 @@ impl PendingRemoteRequest<'_> {
         }
     }
 
-    /// Sends the body of a long request and waits for the response. The response may come first: a
-    /// node that rejects the request stops reading it and reports why.
-    async fn receive(
-        &self,
-        body: &Bytes,
-        stream: Option<BulkSender>,
-        mut response: oneshot::Receiver<Result<Bytes, CallError>>,
-    ) -> Result<Bytes, CallError> {
-        let link = self.guard.link();
-        if let Some(stream) = stream {
-            let sending = Box::pin(async {
-                let request = self.request(&[], u64::try_from(body.len()).ok());
-                stream.send((CALL, BULK, self.id), &request, body.clone(), link.limits()).await
-            });
-            tokio::select! {
-                biased;
-                response = &mut response => return response.unwrap_or_else(|_closed| Err(lost(link))),
-                sent = sending => match sent {
-                    Ok(()) | Err(BulkError::Stopped) => {}
-                    Err(BulkError::Closed(closed)) => return Err(CallError::lost(&closed)),
-                    Err(BulkError::Encode(error)) => {
-                        return Err(CallError::Unsupported(error.to_string()));
-                    }
-                },
-            }
+    /// Sends a long request on its stream. A node that stops the stream reports the reason in its response.
+    async fn send_body(&self, stream: BulkSender, body: &Bytes) -> Result<(), CallError> {
+        let request = self.request(&[], u64::try_from(body.len()).ok(), time_until(self.deadline));
+        match stream.send((CALL, BULK, self.id), &request, body.clone(), self.link.limits()).await {
+            Ok(()) | Err(BulkError::Stopped) => Ok(()),
+            Err(BulkError::Closed(closed)) => Err(CallError::lost(&closed)),
+            Err(BulkError::Encode(error)) => Err(CallError::Unsupported(error.to_string())),
         }
-
-        response.await.unwrap_or_else(|_closed| Err(lost(link)))
     }
 }
 
 impl Drop for PendingRemoteRequest<'_> {
     fn drop(&mut self) {
-        if self.is_answered {
-            return;
-        }
+        let may_be_running = match self.stage {
+            RequestStage::Unsent => {
+                self.calls.forget(self.id);
+                false
+            }
+            RequestStage::Sent => self.calls.forget(self.id),
+            RequestStage::Expired => true,
+            RequestStage::Ended => false,
+        };
 
-        let link = self.guard.link();
-        let was_expected =
-            link.session::<Calls>(FIRST_KIND).is_some_and(|calls| calls.forget(self.id));
-        if was_expected && self.is_open {
+        if may_be_running {
             // If the lane is full, the handler works on a request whose response is discarded.
             let head = (CANCEL, HeaderFlags::default(), self.id);
-            drop(link.lane(Lane::Rpc).send(head, &EmptyBody {}));
+            drop(self.link.lane(Lane::Rpc).send(head, &EmptyBody {}));
+        }
+    }
+}
+
+/// Guard that notifies a handler on this node when its caller has gone.
+struct LocalCallGuard(Weak<InboundCall>);
+
+impl Drop for LocalCallGuard {
+    fn drop(&mut self) {
+        if let Some(call) = self.0.upgrade() {
+            call.cancel();
         }
     }
 }

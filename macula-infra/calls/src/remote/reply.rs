@@ -19,9 +19,9 @@ use macula_infra_transport::lane::{FrameWriter, SendFrameError};
 use macula_infra_transport::memory::MemoryPermit;
 use ractor::RpcReplyPort;
 use serde::Serialize;
-use tokio_util::sync::CancellationToken;
 use tracing::Span;
 
+use super::cancellation::CallCancellation;
 use super::context::{Context, ServiceState};
 use super::error::{CallError, Interruption};
 use super::headers::{Headers, TRACEPARENT};
@@ -133,7 +133,7 @@ pub(crate) struct InboundCallParts {
     /// Number of handlers that wait for this call, each for the next one.
     pub(crate) depth: u8,
     /// Cancelled when the caller no longer waits for the response.
-    pub(crate) cancelled: CancellationToken,
+    pub(crate) cancellation: CallCancellation,
     pub(crate) sink: Arc<dyn CallResponseSink>,
 }
 
@@ -184,7 +184,7 @@ impl InboundCall {
 
     /// Cancels the request: the caller no longer waits for the response.
     pub(super) fn cancel(&self) {
-        self.parts.cancelled.cancel();
+        self.parts.cancellation.cancel();
     }
 
     /// Returns true the first time. The response may then be sent.
@@ -224,12 +224,12 @@ impl InboundCall {
 
     /// Returns true if the caller no longer waits for the response.
     pub(crate) fn is_over(&self) -> bool {
-        self.parts.cancelled.is_cancelled() || TokioClock.now() >= self.parts.deadline
+        self.parts.cancellation.is_cancelled() || TokioClock.now() >= self.parts.deadline
     }
 
     /// Waits until the caller no longer waits for the response.
     pub(crate) async fn over(&self) {
-        let cancelled = self.parts.cancelled.cancelled();
+        let cancelled = self.parts.cancellation.cancelled();
         drop(tokio::time::timeout_at(self.parts.deadline.into(), cancelled).await);
     }
 

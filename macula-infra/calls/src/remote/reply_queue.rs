@@ -108,7 +108,10 @@ impl ReplyQueue {
     pub(super) fn first(&self) -> Option<QueuedFrame> {
         let mut frames = self.frames.lock();
         let first = frames.queue.front().cloned();
-        frames.is_sending = first.is_some();
+        if first.is_none() {
+            // The queue is rarely used, so it keeps no memory of a burst.
+            *frames = Frames::default();
+        }
         first
     }
 
@@ -145,6 +148,7 @@ mod tests {
         }
         assert!(queue.is_empty());
         assert!(queue.first().is_none());
+        assert_eq!(queue.frames.lock().queue.capacity(), 0);
         assert_eq!(queue.push(frame(3, 10)), ReplyEnqueueResult::First, "no task sends the queue");
     }
 

@@ -1,9 +1,8 @@
 //! Calls and monitors of one connection, in both directions.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -17,11 +16,12 @@ use macula_infra_transport::memory::MemoryPurpose;
 use macula_infra_transport::{Closed, EmptyBody};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
+use tokio_util::sync::CancellationToken;
 
 use super::error::{CallError, CallErrorInternals as _, CallRefusal, Interruption};
 use super::inbound::InboundCalls;
+use super::pending::{ExpectedResponse, PendingRequests, WaitingCaller};
 use super::serve::ServiceRegistry;
 use super::wire::{
     BulkReply, CALL, CANCEL, CallFailure, DEMONITOR, DOWN, DRAIN, DrainNotice, FAILURE, FIRST_KIND,
@@ -58,8 +58,7 @@ impl ProtocolHandler for RemoteService {
         Arc::new_cyclic(|me| Calls {
             me: me.clone(),
             served: self.0.clone(),
-            next_id: AtomicU64::new(1),
-            outbound: Mutex::default(),
+            outbound: PendingRequests::new(),
             inbound: InboundCalls::new(link, self.0.clone()),
             monitors: Mutex::default(),
             is_peer_draining: AtomicBool::new(false),
@@ -69,30 +68,12 @@ impl ProtocolHandler for RemoteService {
     }
 }
 
-/// Response that an outbound request waits for.
-pub(super) enum ExpectedResponse {
-    /// The body of the response, or an error.
-    Reply {
-        caller: oneshot::Sender<Result<Bytes, CallError>>,
-        timeout: Duration,
-        /// Runtime on which the caller waits.
-        runtime: Handle,
-    },
-    /// First the monitored incarnation, then its end.
-    Monitor {
-        /// `None` once the peer has confirmed the monitor.
-        confirmation: Option<oneshot::Sender<Result<u64, CallError>>>,
-        notification: oneshot::Sender<MonitorNotification>,
-    },
-}
-
 /// Calls and monitors of one connection.
 pub(super) struct Calls {
     me: Weak<Self>,
     served: ServiceRegistry,
-    next_id: AtomicU64,
     /// Outbound requests without a response.
-    outbound: Mutex<BTreeMap<u64, ExpectedResponse>>,
+    outbound: Arc<Mutex<PendingRequests>>,
     /// Requests of the peer.
     inbound: Arc<InboundCalls>,
     /// Monitors of the peer, with the tasks that wait for the end of the actors.
@@ -107,22 +88,20 @@ pub(super) struct Calls {
 
 impl Calls {
     pub(super) fn next_id(&self) -> u64 {
-        self.next_id.fetch_add(1, Ordering::Relaxed)
+        self.outbound.lock().next_id()
     }
 
-    /// Waits for the response to a request, unless the connection has ended.
+    /// Waits for the response to a new request, unless the connection has ended. Returns the id of the request.
     pub(super) fn expect(
         &self,
         link: &PeerConnection,
-        id: u64,
         response: ExpectedResponse,
-    ) -> Result<(), CallError> {
+    ) -> Result<u64, CallError> {
         let mut outbound = self.outbound.lock();
         if let Some(closed) = link.ended() {
             return Err(CallError::unsent(&closed));
         }
-        outbound.insert(id, response);
-        Ok(())
+        Ok(outbound.insert(response))
     }
 
     /// Stops waiting for a response. Returns true if there was none yet.
@@ -131,13 +110,13 @@ impl Calls {
     }
 
     fn take(&self, id: u64) -> Option<ExpectedResponse> {
-        self.outbound.lock().remove(&id)
+        self.outbound.lock().remove(id)
     }
 
     fn on_response(&self, id: u64, response: Result<Bytes, CallError>) {
         match self.take(id) {
             // The caller may no longer wait.
-            Some(ExpectedResponse::Reply { caller, runtime, .. }) => {
+            Some(ExpectedResponse::Reply(WaitingCaller { response: caller, runtime, .. })) => {
                 wake_batch::defer(&runtime, move || drop(caller.send(response)));
             }
             Some(ExpectedResponse::Monitor { confirmation: Some(confirmation), .. }) => {
@@ -150,12 +129,9 @@ impl Calls {
 
     fn failed(&self, link: &PeerConnection, frame: &Frame) {
         let failure: Result<CallFailure, _> = from_body(&frame.body, link.limits());
-        let timeout = match self.outbound.lock().get(&frame.id) {
-            Some(ExpectedResponse::Reply { timeout, .. }) => *timeout,
-            Some(ExpectedResponse::Monitor { .. }) | None => Duration::ZERO,
-        };
+        let timeout = self.outbound.lock().caller_mut(frame.id).map(|caller| caller.timeout);
         let error = match failure {
-            Ok(failure) => CallError::from_wire(failure, timeout),
+            Ok(failure) => CallError::from_wire(failure, timeout.unwrap_or_default()),
             Err(error) => CallError::NotUnderstood(error.to_string()),
         };
         self.on_response(frame.id, Err(error));
@@ -163,9 +139,13 @@ impl Calls {
 
     /// Reads a response on a stream of its own, for as long as its caller waits.
     async fn on_bulk_response(&self, link: &PeerConnection, about: &Frame, body: BodyReader) {
-        let Some(ExpectedResponse::Reply { mut caller, timeout, .. }) = self.take(about.id) else {
-            return;
-        };
+        // The caller stays in the table, because its deadline still applies.
+        let caller_gone = CancellationToken::new();
+        let timeout = self.outbound.lock().caller_mut(about.id).map(|caller| {
+            caller.body_reader = Some(caller_gone.clone().drop_guard());
+            caller.timeout
+        });
+        let Some(timeout) = timeout else { return };
 
         let response = match from_body::<BulkReply>(&about.body, link.limits()) {
             Ok(BulkReply { bulk_len }) => tokio::select! {
@@ -174,7 +154,7 @@ impl Calls {
                     link.memory(),
                     (MemoryPurpose::Response, timeout),
                 ) => body.map(|(body, permit)| permit.attach(body)),
-                () = caller.closed() => return,
+                () = caller_gone.cancelled() => return,
             },
             Err(_error) => Err(ReadError::Truncated),
         };
@@ -185,8 +165,7 @@ impl Calls {
             ReadError::Overloaded(_) => CallError::Interrupted(Interruption::NoMemory),
             _ => CallError::Interrupted(Interruption::Dropped),
         });
-        // The caller may no longer wait.
-        drop(caller.send(response));
+        self.on_response(about.id, response);
     }
 
     pub(super) fn is_peer_draining(&self) -> bool {
@@ -258,7 +237,7 @@ impl Calls {
         let confirmation: Result<MonitorConfirmation, _> = from_body(&frame.body, link.limits());
         let mut outbound = self.outbound.lock();
         if let Some(ExpectedResponse::Monitor { confirmation: sender, .. }) =
-            outbound.get_mut(&frame.id)
+            outbound.get_mut(frame.id)
             && let Some(sender) = sender.take()
         {
             let incarnation = confirmation.map(|confirmation| confirmation.incarnation);
@@ -330,10 +309,10 @@ impl ConnectionHandler for Calls {
     }
 
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
-        let outbound = std::mem::take(&mut *self.outbound.lock());
-        for response in outbound.into_values() {
+        let outbound = self.outbound.lock().take_all();
+        for response in outbound {
             match response {
-                ExpectedResponse::Reply { caller, .. } => drop(caller.send(Err(lost(link)))),
+                ExpectedResponse::Reply(caller) => drop(caller.response.send(Err(lost(link)))),
                 // A monitor sees from its dropped sender that no notification will come.
                 ExpectedResponse::Monitor { confirmation, .. } => {
                     if let Some(confirmation) = confirmation {

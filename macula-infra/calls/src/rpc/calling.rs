@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use super::broadcast::Broadcast;
 use super::client::Rpc;
 use super::options::{CallOptions, set_unless_default};
+use super::procedure_names::ProcedureName;
 use super::stream::{StreamReceiver, StreamSender};
 use crate::names::Balance;
 use crate::remote::CallError;
@@ -42,10 +43,10 @@ impl Rpc {
         Q: Serialize + ?Sized,
         R: DeserializeOwned,
     {
-        let topic = Topic::new(name).map_err(CallError::from);
+        let name = self.called().get(name).map_err(CallError::from);
         RequestBuilder {
             rpc: self,
-            request: topic.and_then(|topic| Ok((topic, self.encode(request)?))),
+            request: name.and_then(|name| Ok((name, self.encode(request)?))),
             options: CallOptions::default(),
             response: PhantomData,
         }
@@ -72,7 +73,7 @@ impl Rpc {
 #[must_use = "a request is sent when this is awaited"]
 pub struct RequestBuilder<'a, R> {
     rpc: &'a Rpc,
-    request: Result<(Topic, Bytes), CallError>,
+    request: Result<(ProcedureName, Bytes), CallError>,
     options: CallOptions,
     response: PhantomData<fn() -> R>,
 }
@@ -139,8 +140,8 @@ impl<R> RequestBuilder<'_, R> {
     /// If the future is dropped, no request was sent.
     #[doc(alias("multicall", "scatter gather"))]
     pub async fn broadcast(self) -> Result<Broadcast<R>, CallError> {
-        let (topic, body) = self.request?;
-        self.rpc.start_broadcast(&topic, &body, &self.options).await
+        let (name, body) = self.request?;
+        self.rpc.start_broadcast(name.served, &body, &self.options).await
     }
 }
 
@@ -151,8 +152,8 @@ impl<'a, R: DeserializeOwned + 'a> IntoFuture for RequestBuilder<'a, R> {
     fn into_future(self) -> Self::IntoFuture {
         let Self { rpc, request, options, .. } = self;
         Box::pin(async move {
-            let (topic, body) = request?;
-            rpc.exchange(&topic, &body, &options).await
+            let (name, body) = request?;
+            rpc.exchange(name.served, &body, &options).await
         })
     }
 }

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use super::broadcast::Broadcast;
 use super::metrics;
 use super::options::{CallOptions, METADATA_LEN_MAX, Options};
+use super::procedure_names::ProcedureNames;
 use super::stream::{self, StreamReceiver, StreamSender};
 use crate::names::{Description, LocateError, NamedCall, Resolver};
 use crate::remote::metrics::CallMetrics;
@@ -38,6 +39,7 @@ pub struct Rpc(Arc<Shared>);
 
 struct Shared {
     names: Resolver,
+    called: ProcedureNames,
     tasks: HandlerTasks,
     metrics: CallMetrics,
 }
@@ -84,6 +86,11 @@ impl Rpc {
     /// Returns the supervisor of the tasks that handle calls.
     pub(super) fn tasks(&self) -> HandlerTasks {
         self.0.tasks.clone()
+    }
+
+    /// Returns the names of the procedures that this node calls.
+    pub(super) fn called(&self) -> &ProcedureNames {
+        &self.0.called
     }
 
     pub(super) fn put(
@@ -167,19 +174,16 @@ impl Rpc {
         encode(request, self.body_len_max())
     }
 
-    /// Sends an encoded request, and decodes the response.
+    /// Sends an encoded request to the procedure that is served under a name, and decodes the response.
     pub(crate) async fn exchange<R: DeserializeOwned>(
         &self,
-        topic: &Topic,
+        name: Arc<str>,
         body: &Bytes,
         options: &CallOptions,
     ) -> Result<R, CallError> {
-        let began = TokioClock.now();
-        let call = NamedCall {
-            names: &self.0.names,
-            target: &options.target(topic),
-            policy: &options.policy(),
-        };
+        let target = &options.target(name);
+        let began = target.began;
+        let call = NamedCall { names: &self.0.names, target, policy: &options.policy(), began };
         let response = call.request(body).await;
         let took = TokioClock.now().saturating_duration_since(began);
 
@@ -191,11 +195,11 @@ impl Rpc {
     /// Sends an encoded request to all providers.
     pub(crate) async fn start_broadcast<R>(
         &self,
-        topic: &Topic,
+        name: Arc<str>,
         body: &Bytes,
         options: &CallOptions,
     ) -> Result<Broadcast<R>, CallError> {
-        Broadcast::start(&self.0.names, options.target(topic), body).await
+        Broadcast::start(&self.0.names, options.target(name), body).await
     }
 
     /// Opens a stream to a provider.
@@ -225,6 +229,6 @@ pub trait RpcInternals {
 impl RpcInternals for Rpc {
     fn new(names: Resolver, tasks: HandlerTasks) -> Self {
         let metrics = CallMetrics::new(metrics::CALLS, metrics::CALL_DURATION);
-        Self(Arc::new(Shared { names, tasks, metrics }))
+        Self(Arc::new(Shared { names, called: ProcedureNames::default(), tasks, metrics }))
     }
 }

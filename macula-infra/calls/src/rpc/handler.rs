@@ -266,7 +266,7 @@ mod tests {
         );
         let (caller, timeout) = (node_id(&mut SeededRng::from_seed(1)), Duration::from_secs(5));
         let calls = [1, 2, 3].map(|id| {
-            let (peer, headers, depth, cancelled) = Default::default();
+            let (peer, headers, depth, cancellation) = Default::default();
             let (deadline, sink, (ran, has_run)) =
                 (TokioClock.now() + timeout, Arc::new(()), oneshot::channel());
             let parts = InboundCallParts {
@@ -277,7 +277,7 @@ mod tests {
                 deadline,
                 headers,
                 depth,
-                cancelled,
+                cancellation,
                 sink,
             };
             pool.submit((Arc::new(InboundCall::new(parts)), ran));

@@ -1,13 +1,13 @@
 //! Options for advertising and calling a procedure.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::settings::secs;
-use macula_core::topic::Topic;
 
 use crate::names::{Balance, CallPolicy, CallTarget};
-use crate::remote::{Headers, procedure};
+use crate::remote::Headers;
 
 /// The longest metadata of a procedure, in bytes.
 pub const METADATA_LEN_MAX: usize = 512;
@@ -55,9 +55,9 @@ macula_core::settings! {
 }
 
 impl CallOptions {
-    /// Returns the target of a call that begins now.
-    pub(super) fn target(&self, topic: &Topic) -> CallTarget {
-        CallTarget::new(procedure(topic), self.within, self.headers.clone())
+    /// Returns the target of a call that begins now. `name` is that under which the procedure is served.
+    pub(super) fn target(&self, name: Arc<str>) -> CallTarget {
+        CallTarget::new(name, self.within, self.headers.clone())
     }
 
     pub(super) fn policy(&self) -> CallPolicy {

@@ -41,7 +41,9 @@ use super::options::{CallOptions, Options};
 #[doc(hidden)]
 pub use super::proto::flow::{CreditGrant, WINDOW};
 use crate::names::{CallPolicy, CallTarget, NamedCall, Resolver};
-use crate::remote::{CallError, CallHandler, Context, decode, nested_depth, respond, send_frame};
+use crate::remote::{
+    CallError, CallHandler, Context, decode, nested_depth, procedure, respond, send_frame,
+};
 use endpoint::{ItemSendError, StreamEndpoint, StreamTimeouts, StreamTransport};
 pub use session::StreamService;
 use session::{ConnectionStreams, InboundStreamRequest, OutboundStreamGuard};
@@ -255,10 +257,10 @@ fn open_untyped<'a>(
 ) -> BoxFuture<'a, Result<UntypedHalves, CallError>> {
     // Boxed, so that programs do not compile it again.
     Box::pin(async move {
-        let target = &options.target(topic);
+        let target = &options.target(procedure(topic));
         // A second stream would be a second handler.
         let policy = &CallPolicy { hedges: false, ..options.policy() };
-        NamedCall { names, target, policy }
+        NamedCall { names, target, policy, began: target.began }
             .run(|node, left| Box::pin(open_at(names, target, node, left)))
             .await
     })

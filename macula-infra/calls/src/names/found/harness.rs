@@ -17,7 +17,7 @@ impl Resolver {
     ///
     /// If the lookup has left no entry for the name.
     pub async fn cache(&self, name: &str, node: NodeId) {
-        self.lookup(name, Freshness::Since(TokioClock.now()), None).await;
+        self.listed(name, Freshness::Since(TokioClock.now())).await;
         let mut cache = self.0.found.lock();
         let entry = cache.names.get_mut(name).unwrap();
         entry.found.nodes = [AnnouncedProvider { node, metadata: Bytes::new() }].into();

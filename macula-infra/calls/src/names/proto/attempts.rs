@@ -14,10 +14,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
+use smallvec::SmallVec;
 
 use super::balance::Balance;
 use super::load_balancer::{
-    AttemptReason, CallOutcome, CandidateProvider, LoadBalancer, Pick, SILENT_AFTER, SelectError,
+    AttemptReason, CallCandidates, CallOutcome, CandidateProvider, LoadBalancer, Pick,
+    SILENT_AFTER, SelectError,
 };
 
 /// Delay before other providers are tried again, after none was available.
@@ -29,7 +31,7 @@ pub(crate) struct CallPlan {
     /// Name of the procedure.
     pub(crate) procedure: Arc<str>,
     /// Providers of the procedure.
-    pub(crate) candidates: Vec<CandidateProvider>,
+    pub(crate) candidates: CallCandidates,
     pub(crate) balance: Balance,
     /// Maximum number of providers that are tried, without those that are skipped or not reached.
     pub(crate) attempts_max: usize,
@@ -102,14 +104,15 @@ pub(crate) enum CallStep {
 #[derive(Debug, Default)]
 pub(crate) struct CallAttempts {
     plan: CallPlan,
-    tried: Vec<NodeId>,
+    /// Most calls have one attempt, which needs no allocation here and in `in_flight`.
+    tried: SmallVec<[NodeId; 1]>,
     /// Providers that were missing. They are tried again if a repeated lookup has no others.
     missing: BTreeSet<NodeId>,
     /// Number of attempts that count towards the maximum.
     attempts: usize,
     /// Reason of the next attempt. `None` while no provider has taken the request.
     next_reason: Option<AttemptReason>,
-    in_flight: Vec<Pick>,
+    in_flight: SmallVec<[Pick; 1]>,
     /// Time of the next hedged request, or of the next check for silent providers.
     hedge_at: Option<Instant>,
     /// True if a second provider may be tried while the first is under way.
@@ -156,7 +159,7 @@ impl CallAttempts {
         &mut self,
         now: Instant,
         balancer: &mut LoadBalancer,
-        found: Vec<CandidateProvider>,
+        found: CallCandidates,
     ) -> CallStep {
         if found.iter().all(|one| self.tried.contains(&one.node)) {
             self.tried.retain(|node| !self.missing.contains(node));
@@ -166,7 +169,7 @@ impl CallAttempts {
     }
 
     /// Adds providers that became known while the call waits. Only idempotent ones can get a request that is under way.
-    pub(crate) fn add_candidates(&mut self, found: Vec<CandidateProvider>) {
+    pub(crate) fn add_candidates(&mut self, found: CallCandidates) {
         for new in found.into_iter().filter(|new| new.is_idempotent) {
             if self.plan.candidates.iter().all(|known| known.node != new.node) {
                 self.plan.candidates.push(new);
@@ -182,8 +185,9 @@ impl CallAttempts {
         node: NodeId,
         result: AttemptResult,
     ) -> CallStep {
-        let ended = self.in_flight.extract_if(.., |pick| pick.node == node).next();
-        let Some(pick) = ended else { return CallStep::Wait };
+        let index = self.in_flight.iter().position(|pick| pick.node == node);
+        let Some(index) = index else { return CallStep::Wait };
+        let pick = self.in_flight.remove(index);
 
         let (mut outcome, may_have_run) = result.outcome();
         let is_unreached = result == AttemptResult::Lost { may_have_run: false };
@@ -290,7 +294,7 @@ impl CallAttempts {
     }
 
     /// Returns true while an attempt has not ended.
-    pub(crate) const fn is_under_way(&self) -> bool {
+    pub(crate) fn is_under_way(&self) -> bool {
         !self.in_flight.is_empty()
     }
 

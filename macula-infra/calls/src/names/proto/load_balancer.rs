@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 use macula_core::random::SeededRng;
 use macula_infra_discovery::retry_throttle::RetryThrottle;
+use smallvec::SmallVec;
 
 use super::balance::{Balance, Choice, pick};
 use super::breaker::{Breaker, CircuitDecision};
@@ -37,6 +38,12 @@ pub(crate) struct CandidateProvider {
     /// True if the provider allows a request to be handled more than once.
     pub(crate) is_idempotent: bool,
 }
+
+/// Number of providers that a call chooses from without an allocation.
+const INLINE_PROVIDERS: usize = 4;
+
+/// Providers that a call chooses from.
+pub(crate) type CallCandidates = SmallVec<[CandidateProvider; INLINE_PROVIDERS]>;
 
 /// Reason for sending a request to a provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -256,7 +263,7 @@ impl LoadBalancer {
         entry.used = now;
 
         let silent_after = entry.silent_after();
-        let mut choices = Vec::new();
+        let mut choices = SmallVec::<[Choice; INLINE_PROVIDERS]>::new();
         let mut crashing = Vec::new();
         let mut error = SelectError::NoProvider;
         for candidate in candidates {
@@ -298,8 +305,8 @@ impl LoadBalancer {
         }
 
         // The requests may cause the crashes, so a crashing provider is better than none.
-        let choices = if choices.is_empty() { crashing } else { choices };
-        let choice = pick(balance, &choices, entry.last, &mut self.entropy).ok_or(error)?;
+        let choices = if choices.is_empty() { crashing.as_slice() } else { choices.as_slice() };
+        let choice = pick(balance, choices, entry.last, &mut self.entropy).ok_or(error)?;
         entry.last = Some(choice.node);
         Ok(entry.provider(now, choice.node).begin(now, choice.node, reason, silent_after))
     }

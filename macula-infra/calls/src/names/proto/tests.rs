@@ -13,13 +13,13 @@ use macula_core::random::SeededRng;
 
 use super::attempts::CallPlan;
 use super::balance::Balance;
-use super::load_balancer::{CandidateProvider, LoadBalancer};
+use super::load_balancer::{CallCandidates, CandidateProvider, LoadBalancer};
 
 fn node(number: u8) -> NodeId {
     Keypair::from_seed([number; 32]).node_id()
 }
 
-fn candidates(count: u8, is_idempotent: bool) -> Vec<CandidateProvider> {
+fn candidates(count: u8, is_idempotent: bool) -> CallCandidates {
     (1..=count).map(|number| CandidateProvider { node: node(number), is_idempotent }).collect()
 }
 
@@ -31,7 +31,7 @@ fn procedure() -> Arc<str> {
     "game.match".into()
 }
 
-fn plan(candidates: Vec<CandidateProvider>) -> CallPlan {
+fn plan(candidates: CallCandidates) -> CallPlan {
     let (procedure, balance) = (procedure(), Balance::PowerOfTwo);
     CallPlan { procedure, candidates, balance, attempts_max: 3, hedges: true }
 }

@@ -25,8 +25,9 @@ use super::wire::{
     BACK, CREDIT, END, FINISH, FIRST_KIND, ITEM, OPEN, RESET, StreamEnd, StreamOpenRequest,
 };
 use crate::remote::{
-    CallError, CallErrorInternals as _, CallHandler, CallRefusal, CallResponseSink, Encodes,
-    Headers, InboundCall, InboundCallParts, InboundRequest, ServiceRegistry,
+    CallCancellation, CallError, CallErrorInternals as _, CallHandler, CallRefusal,
+    CallResponseSink, Encodes, Headers, InboundCall, InboundCallParts, InboundRequest,
+    ServiceRegistry,
 };
 use crate::rpc::handler::{HandlerFn, ProcedureTask, ProcedureTaskPool};
 use crate::rpc::options::Options;
@@ -90,7 +91,7 @@ impl InboundStreamRequest {
             deadline: endpoint.timeouts.deadline,
             headers,
             depth,
-            cancelled: endpoint.cancelled.clone(),
+            cancellation: CallCancellation::Token(endpoint.cancelled.clone()),
             sink: Arc::new(StreamResponder { endpoint: Arc::clone(&endpoint), streams }),
         });
         Self { call: Arc::new(call), endpoint }

@@ -7,15 +7,13 @@ use macula_core::settings::{ms, secs};
 
 use super::super::attempts::{AttemptResult, CallAttempts, CallPlan, CallStep};
 use super::super::breaker::Breaker;
-use super::{
-    Balance, CandidateProvider, LoadBalancer, balancer, candidates, node, plan, procedure,
-};
+use super::{Balance, CallCandidates, LoadBalancer, balancer, candidates, node, plan, procedure};
 
 const UNREACHED: AttemptResult = AttemptResult::Lost { may_have_run: false };
 
 /// Starts a call that tries the providers in their order.
 fn started(
-    providers: Vec<CandidateProvider>,
+    providers: CallCandidates,
     attempts_max: usize,
 ) -> (CallAttempts, LoadBalancer, Instant) {
     let (mut balancer, now) = (balancer(1), TokioClock.now());

@@ -165,7 +165,7 @@ fn open_circuit_is_skipped_and_probed_with_one_call() {
 #[test]
 fn retries_and_hedges_share_a_budget_for_each_provider() {
     let (mut balancer, now, procedure) = (balancer(1), TokioClock.now(), procedure());
-    let (one, other) = (candidates(1, true), candidates(2, true).split_off(1));
+    let (one, other) = (candidates(1, true), candidates(2, true)[1..].to_vec());
     let balance = Balance::RoundRobin;
     let mut granted = |among: &[CandidateProvider], why| {
         let pick = balancer.choose(now, &procedure, &balance, among, why);
@@ -232,7 +232,7 @@ fn possibly_handled_request_is_retried_only_when_idempotent() {
         node = next;
     }
     assert_eq!(call.ended(now, &mut balancer, node, FAULT), CallStep::Return, "three at most");
-    let nobody = CallAttempts::new(plan(Vec::new())).start(now, &mut balancer);
+    let nobody = CallAttempts::new(plan(candidates(0, false))).start(now, &mut balancer);
     assert_eq!(nobody, CallStep::Refuse(SelectError::NoProvider));
 }
 
@@ -461,7 +461,7 @@ fn skipped_providers_cost_no_attempt_and_no_budget() {
 #[test]
 fn resumed_call_tries_new_providers_before_missing_ones() {
     let (mut balancer, now, all) = (balancer(1), TokioClock.now(), candidates(2, false));
-    let mut call = CallAttempts::new(plan(all[..1].to_vec()));
+    let mut call = CallAttempts::new(plan(all[..1].into()));
     assert_eq!(call.start(now, &mut balancer), CallStep::Ask(node(1)));
     call.ended(now, &mut balancer, node(1), AttemptResult::Skipped { is_temporary: true });
     assert_eq!(call.resume(now, &mut balancer, all.clone()), CallStep::Ask(node(2)));
@@ -474,7 +474,7 @@ fn resumed_call_tries_new_providers_before_missing_ones() {
 #[test]
 fn call_at_silent_provider_moves_to_one_that_became_known_meanwhile() {
     let (mut balancer, now, all) = (balancer(1), TokioClock.now(), candidates(2, true));
-    let mut call = CallAttempts::new(plan(all[..1].to_vec()));
+    let mut call = CallAttempts::new(plan(all[..1].into()));
     call.start(now, &mut balancer);
     assert_eq!(call.handle_timeout(call.poll_timeout().unwrap(), &mut balancer), CallStep::Wait);
     call.add_candidates(all);

@@ -6,6 +6,7 @@
 // Design decisions: `docs/design.md`.
 
 mod compat;
+mod frames;
 #[cfg(feature = "test-util")]
 pub mod idle_connections;
 pub mod mesh;

@@ -2,6 +2,8 @@
 //!
 //! The access rules treat the name of a port as that of an actor. Ports are not published: the
 //! caller knows which node to call. So a node needs no right to serve a port.
+//!
+//! A request is a call. A short one that may be repeated can also go in a bare frame, which costs less.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +13,20 @@ use macula_core::conditions::ConditionSet;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::network::{
-    BoxedFuture, Caller, CallerRights, RequestClient, RequestClientError as PortError,
+    BoxedFuture, CallerRights, FramePriority, RequestClient, RequestClientError as PortError,
     RequestHandler, RequestRefusal, VotingRight,
 };
 use macula_core::path::{InvalidId, Path};
+use macula_core::wire::{Limits, from_body};
 use macula_infra_calls::remote::{
     CallContext, CallError, CallHandler, CallRefusal, Context, InboundRequest, OutboundCall,
-    ServeError, ServiceRegistration, Unavailability, decode, encode, port, respond,
+    ServeError, ServiceRegistration, Unavailability, encode, port, respond,
 };
 use macula_infra_discovery::membership::MembershipInternals as _;
-use macula_infra_peers::access::{Authorizer, AuthorizerInternals as _, ServiceRights};
+use macula_infra_peers::access::{AuthorizerInternals as _, ServiceRights};
 
+use crate::frames::wire::PortFrame;
+use crate::frames::{self, ServedPort};
 use crate::mesh::Mesh;
 
 /// Client of a named port on other nodes.
@@ -61,8 +66,8 @@ impl Mesh {
         Path::parse(name).map_err(invalid)?;
 
         let access = self.calling.served.access().clone();
-        let handler = RemotePortHandler { serve, path: name.into(), access };
-        self.calling.served.put(port(name), Arc::new(handler), Bytes::new())
+        let served = ServedPort { path: name.into(), handler: serve, access };
+        self.calling.served.put(port(name), Arc::new(served), Bytes::new())
     }
 }
 
@@ -76,7 +81,10 @@ impl RemotePortClient {
             let len_max = self.calling.body_len_max();
             let body = encode(&request, len_max).map_err(port_error)?;
             let response = call.send(body).await.map_err(port_error)?;
-            decode(&response, len_max).map_err(port_error)
+
+            let content = from_body(&response, &Limits::for_body(len_max));
+            let content = content.map_err(|error| CallError::NotUnderstood(error.to_string()));
+            Ok(response.slice_ref(content.map_err(port_error)?))
         })
     }
 }
@@ -99,6 +107,25 @@ impl RequestClient for RemotePortClient {
     ) -> BoxedFuture<'a, Result<Bytes, PortError>> {
         let call = OutboundCall::new(&self.calling, node, &self.name, timeout);
         self.send(OutboundCall { is_urgent: true, ..call }, request)
+    }
+
+    fn exchange_frame<'a>(
+        &'a self,
+        node: NodeId,
+        request: &'a [u8],
+        priority: FramePriority,
+    ) -> BoxedFuture<'a, Option<Bytes>> {
+        Box::pin(async move {
+            let guard = self.calling.pool.try_acquire(node)?;
+            let request = PortFrame { to: &self.path, body: request };
+            frames::sender_on(guard.link())?.exchange(guard.link(), request, priority).await
+        })
+    }
+
+    fn post_frame(&self, node: NodeId, notice: &[u8]) -> bool {
+        let Some(guard) = self.calling.pool.try_acquire(node) else { return false };
+        let notice = PortFrame { to: &self.path, body: notice };
+        frames::sender_on(guard.link()).is_some_and(|sender| sender.post(guard.link(), &notice))
     }
 
     fn time_left(&self) -> Option<Duration> {
@@ -150,15 +177,7 @@ fn port_error(error: CallError) -> PortError {
     }
 }
 
-/// Request handler of a port. The `RequestHandler` implementation limits the concurrent requests.
-struct RemotePortHandler {
-    serve: Arc<dyn RequestHandler>,
-    /// Path of the port in access rules.
-    path: Arc<str>,
-    access: Authorizer,
-}
-
-impl CallHandler for RemotePortHandler {
+impl CallHandler for ServedPort {
     fn on_request(&self, request: InboundRequest) {
         let call = Arc::clone(&request.call);
         let body: Bytes = match request.decode() {
@@ -166,10 +185,8 @@ impl CallHandler for RemotePortHandler {
             Err(error) => return call.refuse(&error),
         };
 
-        let serve = Arc::clone(&self.serve);
-        let peer = call.peer().cloned();
-        let rights = ServiceRights::new(self.access.clone(), Arc::clone(&self.path), peer);
-        let caller = Caller::new(call.context().caller(), Arc::new(rights));
+        let serve = Arc::clone(&self.handler);
+        let caller = self.caller(call.context().caller(), call.peer());
 
         // Without a runtime, the node is stopping. A task that ends early has reported the reason.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };

@@ -65,6 +65,7 @@ use macula_infra_transport::{
 
 use services::MeshServices;
 
+use crate::frames::PortFrameService;
 use crate::mesh::Mesh;
 
 /// Maximum number of restarts that each supervisor of the infrastructure allows in [`PERIOD`].
@@ -340,6 +341,7 @@ fn build(
     let services = ProtocolHandlers::default()
         .with(Arc::new(RemoteService(served.clone())))
         .with(Arc::new(StreamService(served.clone())))
+        .with(Arc::new(PortFrameService(served.clone())))
         .with(Arc::new(MembershipService(membership.clone())))
         .with(Arc::new(PubSubService(pubsub.clone())))
         .with(Arc::new(RelayService(relay.clone())))

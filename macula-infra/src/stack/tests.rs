@@ -5,6 +5,7 @@ mod compat;
 mod debug;
 mod discovery;
 mod frame_rights;
+mod frames;
 mod link;
 mod liveness;
 mod memory;

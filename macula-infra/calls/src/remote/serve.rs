@@ -611,7 +611,8 @@ impl ServiceRegistry {
     /// # Errors
     ///
     /// [`Unavailability::NotServed`].
-    fn handler(&self, name: &str) -> Result<Arc<dyn CallHandler>, CallError> {
+    #[doc(hidden)]
+    pub fn handler(&self, name: &str) -> Result<Arc<dyn CallHandler>, CallError> {
         let entry = self.0.entries.get(name);
         entry.map(|entry| Arc::clone(&entry.handler)).ok_or_else(|| not_served(name))
     }

@@ -23,15 +23,16 @@ use macula_infra_transport::{EmptyBody, Endpoint, LocalNode, Sockets, Twin, Unsu
 
 use super::link::{linked, lone_node};
 use super::{Config, NOW, Node, authority, believing, node_of, transport};
+use crate::frames::wire::{NOTICE, REQUEST};
 use crate::stack::Discovery;
 
 /// Kinds of all services by their rights. A new kind needs an entry here.
 const RIGHTS: [(SenderRight, &[u8]); 4] = [
     (
         SenderRight::Connected,
-        &[0x11, 0x12, 0x13, 0x15, 0x16, 0x17, 0x18, 0x41, 0x42, 0x43, 0x44, 0x45],
+        &[0x11, 0x12, 0x13, 0x15, 0x16, 0x17, 0x18, 0x41, 0x42, 0x43, 0x44, 0x45, 0x82, 0x83, 0x84],
     ),
-    (SenderRight::Named, &[0x10, 0x14, 0x40]),
+    (SenderRight::Named, &[0x10, 0x14, 0x40, 0x80, 0x81]),
     (
         SenderRight::Trusted,
         &[0x20, 0x30, 0x31, 0x60, 0x61, 0x62, 0x63, 0x64, 0x65, 0x66, 0x70, 0x71],
@@ -43,7 +44,7 @@ const RIGHTS: [(SenderRight, &[u8]); 4] = [
 const CONTROL: std::ops::RangeInclusive<u8> = kind::HELLO.0..=kind::TWIN.0;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PeerStanding {
+pub(super) enum PeerStanding {
     Untrusted,
     OtherRealm,
     Member,
@@ -65,7 +66,7 @@ fn rights() -> BTreeMap<u8, SenderRight> {
 }
 
 /// Starts a node that also accepts peers that it does not trust.
-async fn reporting_node() -> Node {
+pub(super) async fn reporting_node() -> Node {
     let (key, valid) =
         (Keypair::from_seed([1; 32]), Validity::from_now(NOW, Duration::from_secs(3_600)));
     let chain = vec![authority().issue(key.node_id(), valid, &[]).unwrap()];
@@ -76,7 +77,11 @@ async fn reporting_node() -> Node {
     node_of(Config::new(credentials.unwrap(), 1)).await
 }
 
-async fn connect(node: &Node, seed: u8, standing: PeerStanding) -> (BarePeer, Arc<PeerConnection>) {
+pub(super) async fn connect(
+    node: &Node,
+    seed: u8,
+    standing: PeerStanding,
+) -> (BarePeer, Arc<PeerConnection>) {
     let valid = Validity::from_now(NOW, Duration::from_secs(86_400));
     let (home, other) =
         (authority(), Authority::with_key("other", Keypair::from_seed([98; 32]), valid).unwrap());
@@ -185,6 +190,8 @@ async fn each_frame_kind_with_name_is_refused_without_right_to_that_name() {
                     )
                     .await;
                 }
+                // A bare frame gets no reason, so `frames.rs` tests it.
+                REQUEST | NOTICE => continue,
                 _ => panic!("{kind:?} has no sample"),
             }
             if responses.is_none() {

@@ -176,11 +176,20 @@ impl<R: ReplicatedState> RequestHandler for RaftSlot<R> {
         encoded: Bytes,
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
         let reason = match &*self.status() {
-            RaftNodeStatus::Here(member) => return member.serve().serve_caller(caller, encoded),
+            RaftNodeStatus::Here(member) => {
+                return member.port_handler().serve_caller(caller, encoded);
+            }
             RaftNodeStatus::Away => "the member is restarting".to_owned(),
             RaftNodeStatus::Damaged(error) => error.to_string(),
         };
         Box::pin(async move { Err(RequestRefusal::Failed(reason)) })
+    }
+
+    fn serve_frame(&self, caller: Caller, frame: Bytes) -> BoxedFuture<'static, Option<Vec<u8>>> {
+        match self.member() {
+            Some(member) => member.port_handler().serve_frame(caller, frame),
+            None => Box::pin(std::future::ready(None)),
+        }
     }
 }
 

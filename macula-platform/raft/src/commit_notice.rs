@@ -4,9 +4,12 @@
 //! entries would wait for the response to the notice, which tells the leader nothing new. Here a notice
 //! is sent by a task of its own.
 //!
-//! A notice costs as many packets as its entries did. While writes follow each other closely, it therefore waits for the
-//! next entries, whose request has the commit index too. But a client may wait for the notice before it writes again, as
-//! with a watch. So notices keep waiting only while the next entries do come first.
+//! Only a follower on which something [waits for the entries](super::commit_interest) gets a notice. The others learn of
+//! the commit with the next entries or the next heartbeat.
+//!
+//! While writes follow each other closely, a notice waits for the next entries, whose request has the commit index too.
+//! But a client may wait for the notice before it writes again, as with a watch. So notices keep waiting only while the
+//! next entries do come first.
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +23,10 @@ use super::wire::last_entry;
 /// Limits of the time for which a notice waits for the next entries. Tokio adds up to a millisecond.
 const DELAY_MIN: Duration = Duration::from_millis(1);
 const DELAY_MAX: Duration = Duration::from_millis(5);
+
+/// Round trip beyond which a follower gets all notices. A waiter that comes after the follower's response has to ask for
+/// its notice, and must lose no more time by that than a notice may wait anyway.
+pub(super) const DISTANT_ROUND_TRIP: Duration = DELAY_MAX;
 
 /// Number of notices in a row that entries follow closely, after which one tries whether the entries come without it.
 const TRIAL_INTERVAL: u32 = 16;
@@ -37,6 +44,60 @@ impl FollowerProgress {
     /// Returns the state of a member that accepts a request.
     pub(super) fn after(request: &AppendEntriesRequest<Types>) -> Self {
         Self { vote: request.vote, last: last_entry(request), commit: request.leader_commit }
+    }
+
+    /// Returns the notice that brings a member with these entries to this state.
+    pub(super) const fn notice(self) -> AppendEntriesRequest<Types> {
+        let Self { vote, last, commit } = self;
+        AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: commit }
+    }
+
+    /// Returns the index up to which the member applies its entries.
+    fn applicable(self) -> Option<u64> {
+        self.commit.min(self.last).map(|entry| entry.index)
+    }
+}
+
+/// Need of one follower for notices, as its leader knows it.
+#[derive(Debug, Default)]
+pub(super) struct NoticeDemand {
+    /// Index of the last entry for which something waits on the follower, until it was told of the commit.
+    awaited: Option<u64>,
+    /// Latest notice that was not sent, until another request has replaced it.
+    withheld: Option<FollowerProgress>,
+}
+
+impl NoticeDemand {
+    /// Records that the follower has accepted a request, and whether something waits for its entries.
+    pub(super) fn on_accepted(&mut self, progress: FollowerProgress, is_awaited: bool) {
+        if is_awaited {
+            self.awaited = self.awaited.max(progress.last.map(|last| last.index));
+        }
+        self.on_told(progress);
+    }
+
+    /// Returns a notice if it has to be sent, and withholds it otherwise.
+    pub(super) fn on_commit(&mut self, notice: FollowerProgress) -> Option<FollowerProgress> {
+        self.withheld = Some(notice);
+        self.release()
+    }
+
+    /// Records that something has begun to wait for the entries up to an index. Returns the notice that is due now.
+    pub(super) fn on_awaited(&mut self, index: u64) -> Option<FollowerProgress> {
+        self.awaited = self.awaited.max(Some(index));
+        self.release()
+    }
+
+    fn release(&mut self) -> Option<FollowerProgress> {
+        let notice = self.withheld.filter(|_| self.awaited.is_some())?;
+        self.on_told(notice);
+        Some(notice)
+    }
+
+    fn on_told(&mut self, progress: FollowerProgress) {
+        let applicable = progress.applicable();
+        self.awaited.take_if(|awaited| Some(*awaited) <= applicable);
+        self.withheld.take_if(|withheld| withheld.applicable() <= applicable);
     }
 }
 
@@ -93,11 +154,16 @@ impl CommitNotifier {
         self.progress = Some(progress);
     }
 
+    /// Records a notice that is not sent. The next request with the same commit index is then a heartbeat.
+    pub(super) const fn skip(&mut self, progress: FollowerProgress) {
+        self.progress = Some(progress);
+    }
+
     /// Cancels the pending notice before another request, whose result is not known yet.
     pub(super) fn cancel(&mut self) {
         self.progress = None;
         let Some(notice) = self.last.take() else { return };
-        // No client can have waited for a notice that is still under way.
+        // No client can have waited for a notice that has not left, or is still under way.
         let was_overtaken = !notice.task.is_finished();
         notice.task.abort();
 

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use super::config::Config;
 use super::log::LogStore;
 use super::machine::{ReplicatedState, StateMachineStore};
+use super::pace::ENTRY_LEN;
 use super::snapshots::has_shrunk;
 use super::types::Types;
 use super::volume::VolumeState;
@@ -24,6 +25,12 @@ const GROWTH_LEN: u64 = 16 << 20;
 
 /// Minimum interval of checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Maximum time for which a change of the member waits for a check.
+const CHECK_DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// Minimum number of checks while the log grows from one snapshot to the next.
+const CHECKS_PER_SNAPSHOT: u64 = 64;
 
 /// Makes a snapshot whenever one is due, and limits the entries that remain after it, until the member has ended.
 pub(super) async fn run<R: ReplicatedState>(
@@ -41,8 +48,10 @@ pub(super) async fn run<R: ReplicatedState>(
     // Largest size of the state since then.
     let mut peak_len = snapshots.current_len();
     let mut purged = 0;
+    let step_len = check_step_len(&config);
 
     while changes.changed().await.is_ok() {
+        let next_check_len = machine.applied_len().total() + step_len;
         let (index, snapshot_index) = {
             let now = changes.borrow_and_update();
             (
@@ -78,7 +87,19 @@ pub(super) async fn run<R: ReplicatedState>(
         }
 
         tokio::time::sleep(CHECK_INTERVAL).await;
+        // The end of a snapshot is handled at once. Otherwise little can become due before the state has taken more entries.
+        let is_snapshot_pending = snapshot_index < requested && fits;
+        if !is_snapshot_pending {
+            let has_grown = machine.applied_len().reaches(next_check_len);
+            drop(tokio::time::timeout(CHECK_DELAY_MAX, has_grown).await);
+        }
     }
+}
+
+/// Returns the size of the applied entries after which the next check is made, in bytes.
+fn check_step_len(config: &Config) -> u64 {
+    let shortest_entries_len = config.snapshot_entries.saturating_mul(ENTRY_LEN as u64);
+    shortest_entries_len.min(config.snapshot_len).min(GROWTH_LEN) / CHECKS_PER_SNAPSHOT
 }
 
 /// Returns true if a snapshot is due after the log has grown by so many entries and bytes.

@@ -28,7 +28,7 @@ pub(super) const APPEND_ENTRIES: u64 = 4_096;
 
 /// Timeout of openraft for append requests. It is longer than that of the
 /// [network](super::network), which knows their length and the link.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Time for which openraft votes for no candidate after contact with a leader. A transfer of leadership waits that long.
 /// The service enforces the real lease.

@@ -16,8 +16,8 @@ use macula_core::conditions::ConditionSet;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
 use macula_core::network::{
-    BoxedFuture, Caller, CallerRights, RequestClient, RequestClientError, RequestHandler,
-    RequestRefusal, ReservedOperation, VotingRight,
+    BoxedFuture, Caller, CallerRights, FramePriority, RequestClient, RequestClientError,
+    RequestHandler, RequestRefusal, ReservedOperation, VotingRight,
 };
 use macula_platform_storage::harness::faulty::Faulty;
 use macula_platform_storage::harness::node;
@@ -80,6 +80,12 @@ pub struct Wires {
     pub one_way_cuts: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// Features of the nodes that do not announce all.
     pub features: Mutex<BTreeMap<NodeId, FeatureSet>>,
+    /// Nodes of an earlier release, which neither send nor take bare frames.
+    pub without_frames: Mutex<BTreeSet<NodeId>>,
+    /// Number of calls to each node, without bare frames.
+    pub calls: Mutex<BTreeMap<NodeId, u64>>,
+    /// Number of bare frames without a response that were sent to each node.
+    pub notices: Mutex<BTreeMap<NodeId, u64>>,
     /// Links that have a latency and a rate of their own, by sender and receiver.
     pub links: Mutex<BTreeMap<(NodeId, NodeId), Arc<Link>>>,
     /// Processes that do not run, and until when. Their clocks go on.
@@ -196,6 +202,33 @@ impl From {
             || is_in(&self.0.isolated.lock())
             || (self.2 == Lane::Raft && is_in(&self.0.parted.lock()))
     }
+
+    fn caller(&self) -> Caller {
+        let rights = self.0.rights.lock().get(&self.1).cloned();
+        rights.map_or_else(|| Caller::unrestricted(self.1), |rights| Caller::new(self.1, rights))
+    }
+
+    /// Returns the server of a node, if a connection to it takes bare frames.
+    fn frame_server(&self, to: NodeId) -> Option<Arc<dyn RequestHandler>> {
+        let lacks_frames = |node| self.0.without_frames.lock().contains(&node);
+        if lacks_frames(self.1) || lacks_frames(to) || self.is_cut(to) {
+            return None;
+        }
+        self.0.serving.lock().get(&(to, self.2 as u8)).cloned()
+    }
+
+    /// Brings a bare frame to a node, and returns the response of its server.
+    async fn deliver_frame(&self, to: NodeId, frame: Bytes) -> Option<Vec<u8>> {
+        let wires = &*self.0;
+        tokio::time::sleep(LATENCY).await;
+        let server = self.frame_server(to)?;
+        *wires.asked.lock().entry((to, self.2 as u8)).or_default() += 1;
+
+        wires.runs(self.1).await;
+        wires.carry(self.1, to, frame.len()).await;
+        wires.runs(to).await;
+        server.serve_frame(self.caller(), frame).await
+    }
 }
 
 impl RequestClient for From {
@@ -226,6 +259,37 @@ impl RequestClient for From {
         )
     }
 
+    fn exchange_frame<'a>(
+        &'a self,
+        node: NodeId,
+        request: &'a [u8],
+        _priority: FramePriority,
+    ) -> BoxedFuture<'a, Option<Bytes>> {
+        Box::pin(async move {
+            let wires = &*self.0;
+            self.frame_server(node)?;
+            let response = self.deliver_frame(node, Bytes::copy_from_slice(request)).await;
+
+            wires.runs(node).await;
+            wires.carry(node, self.1, response.as_ref().map_or(0, Vec::len)).await;
+            wires.runs(self.1).await;
+            tokio::time::sleep(LATENCY).await;
+            response.filter(|_| !self.is_cut(node)).map(Bytes::from)
+        })
+    }
+
+    fn post_frame(&self, node: NodeId, notice: &[u8]) -> bool {
+        if self.frame_server(node).is_none() {
+            return false;
+        }
+
+        *self.0.notices.lock().entry(node).or_default() += 1;
+        let sender = Self(Arc::clone(&self.0), self.1, self.2);
+        let notice = Bytes::copy_from_slice(notice);
+        tokio::spawn(async move { sender.deliver_frame(node, notice).await });
+        true
+    }
+
     fn call<'a>(
         &'a self,
         node: NodeId,
@@ -237,6 +301,7 @@ impl RequestClient for From {
             let wires = &*self.0;
             let lane = (node, self.2 as u8);
             *wires.asked.lock().entry(lane).or_default() += 1;
+            *wires.calls.lock().entry(node).or_default() += 1;
             let server = wires.serving.lock().get(&lane).cloned();
             let is_client = wires.serving.lock().contains_key(&(node, Lane::KnownVoters as u8));
             if server.is_none() && is_client && !self.is_cut(node) {
@@ -249,12 +314,7 @@ impl RequestClient for From {
                 wires.runs(self.1).await;
                 wires.carry(self.1, node, question.len()).await;
                 wires.runs(node).await;
-                let rights = wires.rights.lock().get(&self.1).cloned();
-                let caller = rights.map_or_else(
-                    || Caller::unrestricted(self.1),
-                    |rights| Caller::new(self.1, rights),
-                );
-                let answer = server.serve_caller(caller, question).await;
+                let answer = server.serve_caller(self.caller(), question).await;
                 wires.runs(node).await;
                 wires.carry(node, self.1, answer.as_ref().map_or(0, Bytes::len)).await;
                 answer

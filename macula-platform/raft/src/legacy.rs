@@ -2,11 +2,27 @@
 
 use std::time::Duration;
 
+use openraft::raft::AppendEntriesRequest;
 use openraft::raft::AppendEntriesResponse::HigherVote;
 
-use super::network::RaftPeerClient;
-use super::types::{MemberId, Vote};
+use super::frames::AppendOutcome;
+use super::network::{RaftPeerClient, RaftPeerError};
+use super::types::{MemberId, Types, Vote};
 use super::wire::{self, RaftRequestBody, RaftResponse};
+
+/// Sends entries, a heartbeat or a commit notice in a call, which is the only form that releases up to 0.4.0 know.
+/// Later ones get it where no [frame](super::frames) serves: for long entries, for a dial, and for the reason of a refusal.
+pub(super) async fn append(
+    member: &RaftPeerClient,
+    request: AppendEntriesRequest<Types>,
+    timeout: Duration,
+) -> Result<AppendOutcome, RaftPeerError> {
+    match member.request(RaftRequestBody::Append(request), timeout).await? {
+        // This response cannot say that nothing waits for the entries.
+        RaftResponse::Appended(response) => Ok(AppendOutcome { response, is_awaited: true }),
+        _ => Err(RaftPeerError::UnexpectedResponse),
+    }
+}
 
 /// Returns true if a member that does not know [`RaftRequestBody::HasMember`] follows `leader`.
 ///

@@ -54,12 +54,14 @@ pub mod bootstrap;
 #[cfg(any(test, feature = "harness"))]
 pub(crate) mod bug;
 mod command;
+mod commit_interest;
 mod commit_notice;
 mod compaction;
 mod compat;
 mod config;
 mod election;
 mod error;
+mod frames;
 mod generations;
 #[cfg(any(test, feature = "harness"))]
 #[doc(hidden)]
@@ -69,6 +71,7 @@ mod legacy;
 mod log;
 mod machine;
 mod member;
+mod meter;
 #[doc(hidden)]
 pub mod metrics;
 mod network;

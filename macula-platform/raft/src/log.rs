@@ -104,7 +104,7 @@ pub(super) fn open(
     let (files, member, tail) = opening::open(storage, node, new_incarnation)?;
     let shared = Arc::new(SharedLog::new(files, member, tail));
     let (writes, incoming) = mpsc::channel(WRITES_MAX);
-    tokio::spawn(writer::run(Arc::clone(&shared), incoming));
+    writer::start(Arc::clone(&shared), incoming)?;
     Ok(LogStore { shared, writes, snapshots: Arc::default() })
 }
 

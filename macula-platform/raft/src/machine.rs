@@ -14,6 +14,8 @@ use tokio::sync::watch;
 
 use super::bootstrap::Beginning;
 use super::log::LogStore;
+use super::meter::ThresholdMeter;
+use super::pace::entries_len;
 use super::snapshots::{self, SnapshotReader, Snapshots};
 use super::types::{LogId, RaftEntry, SnapshotMeta, StorageError, StoredMembership, Types};
 
@@ -28,6 +30,16 @@ pub trait ReplicatedState: Debug + Default + Clone + Send + Sync + 'static {
     /// Applies a command for whose result no caller of this member waits.
     fn apply_unanswered(&mut self, index: u64, command: &Bytes) {
         drop(self.apply(index, command));
+    }
+
+    /// Returns true if something on this member waits for the effect of a command that is not committed yet, such as a
+    /// watch. Otherwise a follower may apply the command only with the next entries, or the next heartbeat.
+    ///
+    /// The result is no part of the replicated state, and may differ between members. A waiter that comes later calls
+    /// [`request_commit`](super::ConsensusNode::request_commit).
+    #[doc(hidden)]
+    fn is_awaited(&self, _command: &Bytes) -> bool {
+        true
     }
 
     /// Returns by how much the numbers that the state has issued exceed the indexes of its entries. A new
@@ -81,6 +93,7 @@ struct Shared<R> {
     log: Option<LogStore>,
     state: RwLock<Applied<R>>,
     index: watch::Sender<u64>,
+    applied_len: ThresholdMeter,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -91,12 +104,12 @@ struct Applied<R> {
 }
 
 impl<R: ReplicatedState> Applied<R> {
-    /// Applies an entry. Returns its result if that is awaited, and no bytes otherwise.
-    fn apply(&mut self, entry: RaftEntry, is_awaited: bool) -> Bytes {
+    /// Applies an entry. Returns its result if a caller gets it, and no bytes otherwise.
+    fn apply(&mut self, entry: RaftEntry, is_answered: bool) -> Bytes {
         let index = entry.log_id.index;
         self.last = Some(entry.log_id);
         match entry.payload {
-            EntryPayload::Normal(command) if is_awaited => {
+            EntryPayload::Normal(command) if is_answered => {
                 return self.state.apply(index, &command.0);
             }
             EntryPayload::Normal(command) => self.state.apply_unanswered(index, &command.0),
@@ -146,7 +159,9 @@ impl<R: ReplicatedState> StateMachineStore<R> {
             None => Applied::default(),
         };
         let (index, _) = watch::channel(applied.last.map_or(0, |last| last.index));
-        Ok(Self(Arc::new(Shared { snapshots, log, state: RwLock::new(applied), index })))
+        let state = RwLock::new(applied);
+        let applied_len = ThresholdMeter::default();
+        Ok(Self(Arc::new(Shared { snapshots, log, state, index, applied_len })))
     }
 
     /// Returns the current state. No entry is applied while the guard exists.
@@ -157,6 +172,21 @@ impl<R: ReplicatedState> StateMachineStore<R> {
     /// Returns a receiver of the last applied index.
     pub(super) fn applied(&self) -> watch::Receiver<u64> {
         self.0.index.subscribe()
+    }
+
+    /// Returns the size of the entries that were applied since the start, in bytes.
+    pub(super) fn applied_len(&self) -> &ThresholdMeter {
+        &self.0.applied_len
+    }
+
+    /// Returns true if something on this member waits for one of these entries. The member itself waits for a new leader's
+    /// first entry, and for a change of the members.
+    pub(super) fn awaits_any(&self, entries: &[RaftEntry]) -> bool {
+        let state = self.state();
+        entries.iter().any(|entry| match &entry.payload {
+            EntryPayload::Normal(command) => state.is_awaited(&command.0),
+            EntryPayload::Blank | EntryPayload::Membership(_) => true,
+        })
     }
 
     pub(super) fn snapshots(&self) -> &Snapshots {
@@ -262,17 +292,19 @@ impl<R: ReplicatedState> RaftStateMachine<Types> for StateMachineStore<R> {
             flushed.map_err(|error| StorageIOError::apply(last.log_id, &error))?;
         }
 
+        let len = entries_len(&entries);
         let mut applied = self.0.state.write();
         let replies = entries.into_iter().map(|entry| {
             let proposer = entry.log_id.leader_id.node_id;
-            let is_awaited = self.0.log.as_ref().is_none_or(|log| log.member() == proposer);
-            applied.apply(entry, is_awaited)
+            let is_answered = self.0.log.as_ref().is_none_or(|log| log.member() == proposer);
+            applied.apply(entry, is_answered)
         });
         let replies = replies.collect();
         let last = applied.last.map_or(0, |last| last.index);
         drop(applied);
 
         self.0.index.send_replace(last);
+        self.0.applied_len.add(len as u64);
         Ok(replies)
     }
 

@@ -9,6 +9,7 @@ use std::fmt::{Debug, Display};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use ::metrics::Counter;
 use bytes::Bytes;
 use macula_core::identity::NodeId;
 use macula_core::metrics::real;
@@ -35,7 +36,7 @@ use super::log::LogStore;
 use super::machine::{ReplicatedState, StateMachineStore, write_state};
 use super::network::RaftPeerClientFactory;
 use super::restored::{RestoreRisk, RestoredVoter, exchange};
-use super::service::RaftServer;
+use super::service::{RaftPortHandler, RaftServer};
 use super::timer::{self, Timer};
 use super::types::{Command, LogId, MemberId, SnapshotMeta, StoredMembership, Types, Vote};
 use super::volume::{VolumeLimit, VolumeMonitor, VolumeState};
@@ -78,7 +79,7 @@ pub struct ConsensusNode<R> {
     pub(super) raft: Raft<Types>,
     pub(super) network: RaftPeerClientFactory,
     machine: StateMachineStore<R>,
-    server: RaftServer,
+    server: Arc<RaftServer>,
     pub(super) driver: Arc<ElectionDriver>,
     read_index: ReadIndexBatch,
     restored: RestoredVoter,
@@ -86,6 +87,8 @@ pub struct ConsensusNode<R> {
     storage: Arc<dyn FileStorage>,
     /// Target of a transfer of leadership. Proposals are refused meanwhile.
     pub(super) transfer_to: Mutex<Option<MemberId>>,
+    /// Counter of the proposals that were applied.
+    agreed: Counter,
     _tasks: JoinSet<()>,
 }
 
@@ -136,14 +139,14 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         let restored = RestoredVoter::new(&network, &membership, copy_detector, is_copy);
         let elector = ElectionTimer::new(elections, own, SeededRng::from_seed(seed), timer.now());
         let driver = ElectionDriver::new(elector, timer);
-        let server = RaftServer::new(
+        let server = Arc::new(RaftServer::new(
             raft.clone(),
             network.clone(),
             &machine,
             Arc::clone(&driver),
             RaftSenderFilter::new(raft.clone(), network.clone(), elections.ask_within),
             restored.clone(),
-        );
+        ));
 
         let mut tasks = JoinSet::new();
         let volume = VolumeMonitor::spawn(&mut tasks, &raft, &log, &machine, Arc::clone(&storage));
@@ -152,7 +155,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         tasks.spawn(compaction);
         tasks.spawn(machine.snapshots().clone().reclaim_when_released());
         tasks.spawn(step_down::run(raft.clone(), network.clone()));
-        tasks.spawn(report_metrics(raft.clone(), log, server.clone()));
+        tasks.spawn(report_metrics(raft.clone(), log, Arc::clone(&server)));
         tasks.spawn(election_driver::drive(
             Arc::clone(&driver),
             raft.clone(),
@@ -174,6 +177,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
             volume,
             storage,
             transfer_to: Mutex::default(),
+            agreed: ::metrics::counter!(metrics::PROPOSALS, "outcome" => "agreed"),
             _tasks: tasks,
         })
     }
@@ -236,6 +240,13 @@ impl<R: ReplicatedState> ConsensusNode<R> {
         self.machine.applied()
     }
 
+    /// Makes a follower apply the entries that it has as soon as they are committed, also those that were not
+    /// [awaited](ReplicatedState::is_awaited) when they came. Call it once the state knows of a new waiter.
+    #[doc(hidden)]
+    pub fn request_commit(&self) {
+        self.server.request_commit();
+    }
+
     /// Makes a snapshot of all that is applied now, and waits for it.
     ///
     /// # Errors
@@ -274,7 +285,11 @@ impl<R: ReplicatedState> ConsensusNode<R> {
     /// Returns the handler of requests from other members.
     #[must_use]
     pub fn serve(&self) -> Arc<dyn RequestHandler> {
-        Arc::new(self.server.clone())
+        Arc::new(self.port_handler())
+    }
+
+    pub(super) fn port_handler(&self) -> RaftPortHandler {
+        RaftPortHandler(Arc::clone(&self.server))
     }
 
     /// Sets the nodes that may add this member to their cluster without a proven right to vote.
@@ -470,7 +485,10 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
 /// Command that openraft has received, or the reason why it has not.
 #[derive(Debug)]
-pub struct Proposal(Result<oneshot::Receiver<ClientWriteResult<Types>>, ProposeError>);
+pub struct Proposal {
+    written: Result<oneshot::Receiver<ClientWriteResult<Types>>, ProposeError>,
+    agreed: Counter,
+}
 
 impl Proposal {
     /// Waits until the command is applied. Returns its index, and its result.
@@ -481,20 +499,23 @@ impl Proposal {
     pub async fn applied(self) -> Result<(u64, Bytes), ProposeError> {
         let written = async {
             let written =
-                self.0?.await.map_err(|_closed| ProposeError::failed("Raft has stopped"))?;
+                self.written?.await.map_err(|_closed| ProposeError::failed("Raft has stopped"))?;
             written.map_err(|error| ProposeError::of_write(RaftError::APIError(error)))
         };
-        let written = written.await;
+        let written = written.await.inspect_err(count_failed_proposal)?;
 
-        let outcome = match &written {
-            Ok(_) => "agreed",
-            Err(ProposeError::NotLeader { .. }) => "not_leader",
-            Err(ProposeError::Membership(_)) => "membership",
-            Err(ProposeError::Failed(_)) => "failed",
-        };
-        ::metrics::counter!(metrics::PROPOSALS, "outcome" => outcome).increment(1);
-        written.map(|written| (written.log_id.index, written.data))
+        self.agreed.increment(1);
+        Ok((written.log_id.index, written.data))
     }
+}
+
+fn count_failed_proposal(error: &ProposeError) {
+    let outcome = match error {
+        ProposeError::NotLeader { .. } => "not_leader",
+        ProposeError::Membership(_) => "membership",
+        ProposeError::Failed(_) => "failed",
+    };
+    ::metrics::counter!(metrics::PROPOSALS, "outcome" => outcome).increment(1);
 }
 
 /// Proposals of commands to a leader.
@@ -514,10 +535,12 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 
     /// Passes a command to openraft, and does not wait for it. So many commands share a write and a request.
     pub async fn submit(&self, command: Bytes) -> Proposal {
-        if let Err(error) = self.check_leadership().and_then(|()| self.check_disk()) {
-            return Proposal(Err(error));
-        }
-        Proposal(self.raft.client_write_ff(Command(command)).await.map_err(ProposeError::failed))
+        let written = async {
+            self.check_leadership()?;
+            self.check_disk()?;
+            self.raft.client_write_ff(Command(command)).await.map_err(ProposeError::failed)
+        };
+        Proposal { written: written.await, agreed: self.agreed.clone() }
     }
 
     /// Checks whether a proposal is possible now. This member must lead without a pending transfer,
@@ -682,7 +705,7 @@ impl<R: ReplicatedState> ConsensusNode<R> {
 }
 
 /// Updates the metrics of a member until it has ended.
-async fn report_metrics(raft: Raft<Types>, log: LogStore, server: RaftServer) {
+async fn report_metrics(raft: Raft<Types>, log: LogStore, server: Arc<RaftServer>) {
     let all = raft.metrics();
     while all.has_changed().is_ok() {
         // Cloned, so that openraft is not held up.

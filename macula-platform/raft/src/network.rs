@@ -19,7 +19,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::backoff::exponential_delay;
 use macula_core::features::Feature;
-use macula_core::network::{RequestClient, RequestClientError};
+use macula_core::identity::NodeId;
+use macula_core::network::{FramePriority, RequestClient, RequestClientError};
 use macula_core::wire::{BodyError, SerializeError};
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
@@ -31,10 +32,13 @@ use openraft::raft::{
 use openraft::{EmptyNode, RaftNetwork, RaftNetworkFactory, Snapshot, StorageIOError};
 use parking_lot::Mutex;
 
-use super::commit_notice::{CommitNotifier, FollowerProgress};
+use super::commit_interest::UnawaitedEntry;
+use super::commit_notice::{CommitNotifier, DISTANT_ROUND_TRIP, FollowerProgress, NoticeDemand};
 use super::config::vote_timeout;
 use super::election::leader_lease::LeaderLease;
+use super::frames::{self, AppendHead, AppendOutcome};
 use super::generations::Generations;
+use super::legacy;
 use super::log::LogStore;
 use super::pace::{Pace, entries_len, round_trips, transfer_time};
 use super::stalls::StallMeter;
@@ -87,11 +91,12 @@ pub(super) struct RaftPeerClientFactory {
     traffic: Arc<Mutex<BTreeMap<MemberId, Traffic>>>,
 }
 
-/// Pending requests to one member, and their speed.
+/// Pending requests to one member, their speed, and its need for commit notices.
 #[derive(Debug)]
 struct Traffic {
     pace: Pace,
     in_flight: usize,
+    notices: NoticeDemand,
 }
 
 /// Counts a pending request as long as it exists.
@@ -131,6 +136,19 @@ pub(super) enum RaftPeerError {
     UnexpectedResponse,
     #[error("this member has voted since, and was deposed")]
     Deposed,
+}
+
+impl RaftPeerError {
+    /// Converts the error for openraft, which tries an unreachable member again after a delay. After a timeout there is
+    /// no further delay.
+    fn into_rpc_error(self) -> RaftRpcError {
+        match self {
+            Self::Call(RequestClientError::NoAnswer(_)) => {
+                RPCError::Network(NetworkError::new(&self))
+            }
+            _ => RPCError::Unreachable(Unreachable::new(&self)),
+        }
+    }
 }
 
 impl RaftPeerClientFactory {
@@ -209,6 +227,24 @@ impl RaftPeerClientFactory {
         let busy = traffic.iter().filter(|(_, traffic)| traffic.in_flight > 0);
         busy.map(|(member, _)| self.client_for(*member)).collect()
     }
+
+    /// Asks the leader of an entry for the notice of its commit. If that fails, the next heartbeat has the commit index.
+    pub(super) fn request_notice(&self, entry: UnawaitedEntry) {
+        if let Ok(leader) = entry.leader.leader_id().node_id.node()
+            && let Some(frame) = frames::write_await(self.own, entry.index)
+        {
+            self.call.post_frame(leader, &frame);
+        }
+    }
+
+    /// Handles such a request of a follower. Only a member to which this one has sent entries is heard.
+    pub(super) async fn on_notice_requested(&self, follower: MemberId, index: u64) {
+        let on_awaited = |traffic: &mut Traffic| traffic.notices.on_awaited(index);
+        let due = self.traffic.lock().get_mut(&follower).and_then(on_awaited);
+        if let Some(notice) = due {
+            Box::pin(self.client_for(follower).notify(notice)).await;
+        }
+    }
 }
 
 impl RaftNetworkFactory<Types> for RaftPeerClientFactory {
@@ -219,7 +255,8 @@ impl RaftNetworkFactory<Types> for RaftPeerClientFactory {
     }
 }
 
-type RaftRpcResult<T> = Result<T, RPCError<MemberId, EmptyNode, RaftError<MemberId>>>;
+type RaftRpcError = RPCError<MemberId, EmptyNode, RaftError<MemberId>>;
+type RaftRpcResult<T> = Result<T, RaftRpcError>;
 
 impl RaftPeerClient {
     /// Sends a request. Two round trips and the allowance for stalls are added to the timeout.
@@ -229,10 +266,7 @@ impl RaftPeerClient {
         timeout: Duration,
     ) -> Result<RaftResponse, RaftPeerError> {
         let RaftPeerClientFactory { own, call, log, generations, .. } = &self.network;
-        if self.target == *own {
-            return Err(RaftPeerError::SelfRequest);
-        }
-        let node = self.target.node().map_err(|_none| RaftPeerError::WrongMember)?;
+        let node = self.node()?;
 
         let is_urgent = body.is_urgent();
         let group = log.group();
@@ -240,7 +274,7 @@ impl RaftPeerClient {
         let request = RaftRequest { from: *own, to: self.target, group, generations, body };
         let encoded = wire::write(&request).map_err(RaftPeerError::Unwritable)?;
 
-        let timeout = timeout + round_trips(&**call, node) + self.network.stall_allowance();
+        let timeout = self.extended(timeout, node);
         let response = if is_urgent {
             call.call_urgently(node, encoded, timeout).await?
         } else {
@@ -252,13 +286,76 @@ impl RaftPeerClient {
         }
     }
 
+    /// Returns the node of the member, if requests can be sent to it.
+    fn node(&self) -> Result<NodeId, RaftPeerError> {
+        if self.target == self.network.own {
+            return Err(RaftPeerError::SelfRequest);
+        }
+        self.target.node().map_err(|_none| RaftPeerError::WrongMember)
+    }
+
+    /// Adds two round trips and the allowance for stalls to a timeout.
+    fn extended(&self, timeout: Duration, node: NodeId) -> Duration {
+        timeout + round_trips(&*self.network.call, node) + self.network.stall_allowance()
+    }
+
+    /// Encodes a request as a frame, if it has one.
+    fn frame(&self, request: &AppendEntriesRequest<Types>) -> Option<Vec<u8>> {
+        let RaftPeerClientFactory { own, log, generations, .. } = &self.network;
+        let generations = generations.with(self.target);
+        let head = AppendHead { from: *own, to: self.target, group: log.group(), generations };
+        frames::write_append(head, request)
+    }
+
+    /// Sends entries or a heartbeat in a frame, and in a call if the frame gets no response. A member may get the same
+    /// entries any number of times. The timeout is extended as for a [request](Self::request).
+    async fn exchange(
+        &self,
+        request: AppendEntriesRequest<Types>,
+        timeout: Duration,
+    ) -> Result<AppendOutcome, RaftPeerError> {
+        let node = self.node()?;
+        if let Some(frame) = self.frame(&request) {
+            let is_urgent = wire::is_heartbeat(&request);
+            let priority = if is_urgent { FramePriority::Urgent } else { FramePriority::Normal };
+            let timeout = self.extended(timeout, node);
+
+            let exchange = self.network.call.exchange_frame(node, &frame, priority);
+            let response = tokio::time::timeout(timeout, exchange).await.map_err(|_elapsed| {
+                RequestClientError::NoAnswer(format!("timed out after {timeout:?}"))
+            })?;
+            if let Some(outcome) = response.and_then(|response| wire::read(&response).ok()) {
+                return Ok(outcome);
+            }
+        }
+        Box::pin(legacy::append(self, request, timeout)).await
+    }
+
+    /// Sends a commit notice, which gets no response unless it needs a call.
+    async fn notify(self, progress: FollowerProgress) {
+        let notice = progress.notice();
+        let Ok(node) = self.node() else { return };
+        if self.wait_sendable(&notice).await.is_err() {
+            return;
+        }
+
+        let post = |frame: Vec<u8>| self.network.call.post_frame(node, &frame);
+        if !self.frame(&notice).is_some_and(post) {
+            drop(Box::pin(self.append(notice)).await);
+        }
+    }
+
     /// Reads or changes the traffic to this member.
     fn traffic<T>(&self, access: impl FnOnce(&mut Traffic) -> T) -> T {
         let mut all = self.network.traffic.lock();
         if all.len() >= TRAFFIC_MAX && !all.contains_key(&self.target) {
             all.retain(|_, traffic| traffic.in_flight > 0);
         }
-        let new = || Traffic { pace: Pace::new(self.network.lease), in_flight: 0 };
+        let new = || Traffic {
+            pace: Pace::new(self.network.lease),
+            in_flight: 0,
+            notices: NoticeDemand::default(),
+        };
         access(all.entry(self.target).or_insert_with(new))
     }
 
@@ -274,35 +371,24 @@ impl RaftPeerClient {
         }
         let request = wire::heartbeat(vote);
         let sent_at = self.network.timer.now();
-        let response = self.request(RaftRequestBody::Append(request), self.network.lease).await;
+        let outcome = self.exchange(request, self.network.lease).await;
         // A member with a later vote also reports it to openraft.
-        if let Ok(RaftResponse::Appended(AppendEntriesResponse::Success)) = response {
+        if outcome.is_ok_and(|outcome| outcome.response == AppendEntriesResponse::Success) {
             self.network.acks.lock().on_ack(vote, self.target, sent_at);
         }
     }
 
-    /// Sends a request, and expects a response of one kind. An unreachable member is tried again
-    /// after a delay. After a timeout there is no further delay.
-    async fn rpc<T>(
-        &self,
-        body: RaftRequestBody,
-        timeout: Duration,
-        extract: fn(RaftResponse) -> Option<T>,
-    ) -> RaftRpcResult<T> {
-        let response = self.request(body, timeout).await;
-        let response = response
-            .and_then(|response| extract(response).ok_or(RaftPeerError::UnexpectedResponse));
-        response.map_err(|error| match error {
-            RaftPeerError::Call(RequestClientError::NoAnswer(_)) => {
-                RPCError::Network(NetworkError::new(&error))
-            }
-            _ => RPCError::Unreachable(Unreachable::new(&error)),
-        })
+    /// Waits until a request may be sent, and checks that this member is still its leader.
+    async fn wait_sendable(&self, request: &AppendEntriesRequest<Types>) -> RaftRpcResult<()> {
+        // No member may apply entries that are on too few disks, and the leader's own disk counts.
+        self.wait_flushed(request.leader_commit.map(|commit| commit.index)).await?;
+        Ok(self.network.check_vote(&request.vote)?)
     }
 
     /// Waits until the entries up to an index are on this member's own disk.
     async fn wait_flushed(&self, index: Option<u64>) -> RaftRpcResult<()> {
-        let Some(index) = index else { return Ok(()) };
+        let unflushed = index.filter(|index| *index >= self.network.log.flushed_before());
+        let Some(index) = unflushed else { return Ok(()) };
         let flushed = tokio::time::timeout(FLUSH_TIMEOUT, self.network.log.flushed_to(index));
         match flushed.await {
             Ok(flushed) => flushed.map_err(|error| RPCError::Network(NetworkError::new(&error))),
@@ -330,32 +416,31 @@ impl RaftPeerClient {
         &self,
         request: AppendEntriesRequest<Types>,
     ) -> RaftRpcResult<AppendEntriesResponse<MemberId>> {
-        let extract = |response| match response {
-            RaftResponse::Appended(appended) => Some(appended),
-            _ => None,
-        };
         let vote = request.vote;
         let len = entries_len(&request.entries);
-        let commit = request.leader_commit.map(|commit| commit.index);
         let last = wire::last_entry(&request);
+        let progress = FollowerProgress::after(&request);
         let _in_flight = self.in_flight();
-
-        // No member may apply entries that are on too few disks, and the leader's own disk counts.
-        self.wait_flushed(commit).await?;
-        self.network.check_vote(&vote)?;
+        self.wait_sendable(&request).await?;
 
         let sent_at = self.network.timer.now();
         let timeout = self.traffic(|traffic| traffic.pace.timeout(len));
         let began = timer::now();
-        let appended = self.rpc(RaftRequestBody::Append(request), timeout, extract).await;
-        let elapsed =
-            (timer::now() - began).saturating_sub(self.network.round_trips([self.target]) / 2);
-        self.traffic(|traffic| match &appended {
-            Ok(_) => traffic.pace.on_response(len, elapsed),
+        let outcome = self.exchange(request, timeout).await.map_err(RaftPeerError::into_rpc_error);
+        let round_trip = self.network.round_trips([self.target]) / 2;
+        let elapsed = (timer::now() - began).saturating_sub(round_trip);
+        self.traffic(|traffic| match &outcome {
+            Ok(AppendOutcome { response, is_awaited }) => {
+                traffic.pace.on_response(len, elapsed);
+                if *response == AppendEntriesResponse::Success {
+                    let is_distant = round_trip > DISTANT_ROUND_TRIP;
+                    traffic.notices.on_accepted(progress, *is_awaited || is_distant);
+                }
+            }
             Err(RPCError::Network(_)) => traffic.pace.on_timeout(len),
             Err(_) => {}
         });
-        let appended = appended?;
+        let appended = outcome?.response;
 
         if matches!(appended, AppendEntriesResponse::HigherVote(_)) {
             return Ok(appended);
@@ -453,8 +538,13 @@ impl RaftNetwork<Types> for RaftPeerClient {
         let last = wire::last_entry(&request);
         let progress = FollowerProgress::after(&request);
         if self.notifier.is_notice(&request) {
-            let client = self.network.client_for(self.target);
-            self.notifier.send(progress, async move { drop(client.append(request).await) });
+            match self.traffic(|traffic| traffic.notices.on_commit(progress)) {
+                Some(notice) => {
+                    let client = self.network.client_for(self.target);
+                    self.notifier.send(progress, client.notify(notice));
+                }
+                None => self.notifier.skip(progress),
+            }
             // The member has acknowledged the same entries before. Only its responses count for the lease.
             return Ok(AppendEntriesResponse::Success);
         }
@@ -474,13 +564,13 @@ impl RaftNetwork<Types> for RaftPeerClient {
         request: VoteRequest<MemberId>,
         _option: RPCOption,
     ) -> RaftRpcResult<VoteResponse<MemberId>> {
-        let extract = |response| match response {
-            RaftResponse::Voted(voted) => Some(voted),
-            _ => None,
-        };
         let transfer_from = *self.network.transfer_from.lock();
         let body = RaftRequestBody::Vote(request, transfer_from);
-        self.rpc(body, vote_timeout(self.network.lease), extract).await
+        match self.request(body, vote_timeout(self.network.lease)).await {
+            Ok(RaftResponse::Voted(voted)) => Ok(voted),
+            Ok(_) => Err(RaftPeerError::UnexpectedResponse.into_rpc_error()),
+            Err(error) => Err(error.into_rpc_error()),
+        }
     }
 
     async fn full_snapshot(

@@ -25,7 +25,7 @@ const BATCH_LEN_MIN: usize = 16 << 10;
 const BATCH_LEN_MAX: usize = 1 << 20;
 
 /// Approximate size of an entry without its command, in bytes.
-const ENTRY_LEN: usize = 128;
+pub(super) const ENTRY_LEN: usize = 128;
 
 /// Maximum timeout of a short request, in leases.
 const TIMEOUT_LEASES_MAX: u32 = 4;

@@ -6,14 +6,22 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::future::{Either, Map};
 use openraft::async_runtime::TokioOneShotSender;
 use openraft::{AsyncRuntime, TokioRuntime};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinHandle};
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, Sleep, Timeout};
+
+use super::config::APPEND_TIMEOUT;
 
 /// Time that is added to each timeout of openraft: more than the network waits for a vote with the longest lease.
 const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);
+
+/// Future with a timer, or without one.
+type MaybeTimed<R, F> = Either<Timeout<F>, Map<F, fn(R) -> Result<R, Elapsed>>>;
 
 /// Runtime of openraft.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -24,8 +32,8 @@ impl AsyncRuntime for RaftRuntime {
     type JoinHandle<T: Send + 'static> = JoinHandle<T>;
     type Sleep = Sleep;
     type Instant = Instant;
-    type TimeoutError = tokio::time::error::Elapsed;
-    type Timeout<R, T: Future<Output = R> + Send> = Timeout<T>;
+    type TimeoutError = Elapsed;
+    type Timeout<R, T: Future<Output = R> + Send> = MaybeTimed<R, T>;
     type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type OneshotSender<T: Send> = TokioOneShotSender<T>;
     type OneshotReceiver<T: Send> = oneshot::Receiver<T>;
@@ -43,12 +51,19 @@ impl AsyncRuntime for RaftRuntime {
         TokioRuntime::sleep_until(deadline)
     }
 
-    fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Timeout<F> {
-        TokioRuntime::timeout(duration.saturating_add(TIMEOUT_EXTENSION), future)
+    fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> MaybeTimed<R, F> {
+        // The network ends each append long before this time, so an append needs no second timer.
+        if duration >= APPEND_TIMEOUT {
+            return Either::Right(future.map(Ok as fn(R) -> _));
+        }
+        Either::Left(TokioRuntime::timeout(duration + TIMEOUT_EXTENSION, future))
     }
 
-    fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Instant, future: F) -> Timeout<F> {
-        TokioRuntime::timeout_at(deadline, future)
+    fn timeout_at<R, F: Future<Output = R> + Send>(
+        deadline: Instant,
+        future: F,
+    ) -> MaybeTimed<R, F> {
+        Either::Left(TokioRuntime::timeout_at(deadline, future))
     }
 
     fn is_panic(error: &JoinError) -> bool {

@@ -10,14 +10,16 @@ use macula_core::identity::NodeId;
 use macula_core::network::{BoxedFuture, Caller, RequestHandler, RequestRefusal, VotingRight};
 use macula_core::wire::BodyError;
 use macula_platform_storage::media::StoreError;
-use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use openraft::{Raft, Snapshot};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::admission::RaftSenderFilter;
+use super::commit_interest::CommitInterest;
 use super::election::election_driver::ElectionDriver;
 use super::election::election_timer::{self, ElectionTimer};
+use super::frames::{self, AppendOutcome, ReceivedFrame};
 use super::generations::GenerationPair;
 use super::lag::FollowerLag;
 use super::machine::{ReplicatedState, StateMachineStore};
@@ -30,8 +32,13 @@ use super::wire::{self, PromiseReport, RaftRequest, RaftRequestBody, RaftRespons
 /// Minimum number of chunks in a snapshot whose progress is logged.
 const LOGGED_CHUNKS_MIN: u64 = 32;
 
-/// Request handler of one member. Clones share it.
-#[derive(derive_more::Debug, Clone)]
+/// Handler of the port of one member. Each request holds a reference to the server.
+#[derive(derive_more::Debug)]
+#[debug("{_0:?}")]
+pub(super) struct RaftPortHandler(pub(super) Arc<RaftServer>);
+
+/// Server for the requests to one member.
+#[derive(derive_more::Debug)]
 #[debug("RaftServer {{ member: {:?}, .. }}", self.network.own)]
 pub(super) struct RaftServer {
     raft: Raft<Types>,
@@ -42,9 +49,10 @@ pub(super) struct RaftServer {
     restored: RestoredVoter,
     incoming: Arc<Mutex<Option<IncomingSnapshot>>>,
     applied: watch::Receiver<u64>,
-    lag: Arc<Mutex<FollowerLag>>,
+    lag: Mutex<FollowerLag>,
+    interest: CommitInterest,
     /// Percentage of an incomplete snapshot that has arrived.
-    copy_percent: Arc<Mutex<Option<u64>>>,
+    copy_percent: Mutex<Option<u64>>,
 }
 
 /// Reason why a member does not respond to a Raft request. The sender gets the text.
@@ -54,6 +62,9 @@ enum RaftRefusal {
     Unreadable(BodyError),
     #[error("{0} is not a member id of the sending node")]
     ForeignMemberId(MemberId),
+    /// Sent as [`RaftResponse::WrongMember`].
+    #[error("the request is for another member or cluster")]
+    WrongMember,
     #[error("{from} is not a member of the cluster that {to} knows")]
     NotMember { from: MemberId, to: MemberId },
     #[error("the files of {0} are a copy, and it waits for the other voters")]
@@ -73,7 +84,7 @@ fn failed(error: impl Error + Send + Sync + 'static) -> RaftRefusal {
     RaftRefusal::Failed(Box::new(error))
 }
 
-impl RequestHandler for RaftServer {
+impl RequestHandler for RaftPortHandler {
     fn serve(&self, from: NodeId, encoded: Bytes) -> BoxedFuture<'static, Result<Bytes, String>> {
         let served = self.serve_caller(Caller::unrestricted(from), encoded);
         Box::pin(async move { served.await.map_err(|refusal| refusal.to_string()) })
@@ -84,12 +95,17 @@ impl RequestHandler for RaftServer {
         caller: Caller,
         encoded: Bytes,
     ) -> BoxedFuture<'static, Result<Bytes, RequestRefusal>> {
-        let server = self.clone();
+        let server = Arc::clone(&self.0);
         Box::pin(async move {
             let response = server.respond(&caller, &encoded).await;
             let encoded = response.and_then(|response| wire::write(&response).map_err(failed));
             encoded.map_err(|error| RequestRefusal::Failed(error.to_string()))
         })
+    }
+
+    fn serve_frame(&self, caller: Caller, frame: Bytes) -> BoxedFuture<'static, Option<Vec<u8>>> {
+        let server = Arc::clone(&self.0);
+        Box::pin(async move { server.respond_to_frame(&caller, &frame).await })
     }
 }
 
@@ -119,8 +135,9 @@ impl RaftServer {
             restored,
             incoming: Arc::default(),
             applied: machine.applied(),
-            lag: Arc::default(),
-            copy_percent: Arc::default(),
+            lag: Mutex::default(),
+            interest: CommitInterest::new(machine.clone()),
+            copy_percent: Mutex::default(),
         }
     }
 
@@ -133,6 +150,13 @@ impl RaftServer {
     /// Returns the percentage of a snapshot that has arrived, while the member copies one.
     pub(super) fn copy_percent(&self) -> Option<u64> {
         *self.copy_percent.lock()
+    }
+
+    /// Asks the leader for the commit notices that this member has done without so far.
+    pub(super) fn request_commit(&self) {
+        if let Some(entry) = self.interest.take_unawaited() {
+            self.network.request_notice(entry);
+        }
     }
 
     /// Records the progress of a snapshot, and logs each tenth of a large one.
@@ -184,31 +208,26 @@ impl RaftServer {
         }
     }
 
-    /// Responds to a request of a node.
-    ///
-    /// # Errors
-    ///
-    /// A description, if the request is invalid or the member has failed.
-    async fn respond(&self, caller: &Caller, encoded: &[u8]) -> Result<RaftResponse, RaftRefusal> {
+    /// Checks the sender, the receiver, the cluster and the files of a request, in a call as in a frame.
+    async fn admit(&self, caller: &Caller, request: &RaftRequest) -> Result<(), RaftRefusal> {
         let log = &self.network.log;
-        let RaftRequest { from, to, group, generations, body } =
-            wire::read(encoded).map_err(RaftRefusal::Unreadable)?;
+        let RaftRequest { from, to, group, generations, ref body } = *request;
 
         if from.node() != Ok(caller.node()) {
             return Err(RaftRefusal::ForeignMemberId(from));
         }
         if to != log.member() {
-            return Ok(RaftResponse::WrongMember);
+            return Err(RaftRefusal::WrongMember);
         }
         if let (Some(theirs), Some(own)) = (group, log.group())
             && theirs != own
         {
             // Entries that one cluster has committed would overwrite those of the other.
             tracing::error!(%from, %theirs, %own, "rejected a Raft request from a member of another cluster");
-            return Ok(RaftResponse::WrongMember);
+            return Err(RaftRefusal::WrongMember);
         }
 
-        if !self.admission.accepts(caller, from, &body).await {
+        if !self.admission.accepts(caller, from, body).await {
             // Such a claim can stop a single voter, so it needs a proven right to vote.
             if group.is_some() && caller.voting_right() == VotingRight::Proven {
                 self.restored.record_unknown(from, generations.map_or(0, |pair| pair.seen)).await;
@@ -218,14 +237,48 @@ impl RaftServer {
 
         // A member without a cluster takes that of its first leader. For any other member this changes nothing.
         if let (Some(theirs), RaftRequestBody::Append(_) | RaftRequestBody::Chunk(_)) =
-            (group, &body)
+            (group, body)
         {
             log.set_cluster_id(theirs).await.map_err(failed)?;
         }
-        self.check_files(from, generations, &body).await?;
+        self.check_files(from, generations, body).await
+    }
 
+    /// Responds to a frame of a node. A frame that is refused gets no response: its sender learns the reason by a call.
+    async fn respond_to_frame(&self, caller: &Caller, frame: &[u8]) -> Option<Vec<u8>> {
+        let request = match frames::read(frame, caller.node(), self.network.own)? {
+            ReceivedFrame::Append(request) => request,
+            ReceivedFrame::Await { from, index } => {
+                self.network.on_notice_requested(from, index).await;
+                return None;
+            }
+        };
+        self.admit(caller, &request).await.ok()?;
+
+        let RaftRequestBody::Append(append) = request.body else { return None };
+        let is_awaited = self.interest.assess(&append);
+        let response = self.append(append).await.ok()?;
+        frames::write_outcome(&AppendOutcome { response, is_awaited })
+    }
+
+    /// Responds to a call of a node.
+    ///
+    /// # Errors
+    ///
+    /// A description, if the request is invalid or the member has failed.
+    async fn respond(&self, caller: &Caller, encoded: &[u8]) -> Result<RaftResponse, RaftRefusal> {
+        let request = wire::read(encoded).map_err(RaftRefusal::Unreadable)?;
+        match self.admit(caller, &request).await {
+            Err(RaftRefusal::WrongMember) => return Ok(RaftResponse::WrongMember),
+            admitted => admitted?,
+        }
+
+        let log = &self.network.log;
+        let RaftRequest { from, generations, body, .. } = request;
         match body {
-            RaftRequestBody::Append(request) => self.append(request).await,
+            RaftRequestBody::Append(request) => {
+                self.append(request).await.map(RaftResponse::Appended)
+            }
             RaftRequestBody::Vote(request, transfer_from) => {
                 self.vote(request, transfer_from).await
             }
@@ -304,8 +357,8 @@ impl RaftServer {
     async fn append(
         &self,
         request: AppendEntriesRequest<Types>,
-    ) -> Result<RaftResponse, RaftRefusal> {
-        use openraft::raft::AppendEntriesResponse as Appended;
+    ) -> Result<AppendEntriesResponse<MemberId>, RaftRefusal> {
+        use AppendEntriesResponse as Appended;
         let last =
             request.entries.iter().map(|entry| entry.log_id).chain(request.prev_log_id).max();
         Self::check_leader(request.vote, last)?;
@@ -334,7 +387,7 @@ impl RaftServer {
             self.network.log.acknowledged(last).await.map_err(failed)?;
             self.driver.handle(election_timer::Input::LeaderContact);
         }
-        Ok(RaftResponse::Appended(appended))
+        Ok(appended)
     }
 
     /// Returns true if this member has promised nothing to any leader except the one with this

@@ -8,6 +8,7 @@ mod deposed;
 mod files;
 mod flips;
 mod founding;
+mod frames;
 mod full;
 mod gates;
 mod group;
@@ -15,6 +16,7 @@ mod import;
 mod leadership;
 mod logs;
 mod openraft_behaviour;
+mod pollers;
 mod purging;
 mod refusals;
 mod restored;
@@ -60,6 +62,9 @@ async fn all(log: &mut LogStore) -> Vec<RaftEntry> {
     log.try_get_log_entries(..).await.unwrap()
 }
 
+/// Command for which something waits on each member.
+const AWAITED: &[u8] = b"awaited";
+
 /// Adds up how many bytes were applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Sum(u64, u64);
@@ -68,6 +73,10 @@ impl ReplicatedState for Sum {
     fn apply(&mut self, index: u64, command: &Bytes) -> Bytes {
         *self = Self(self.0 + command.len() as u64, index);
         Bytes::copy_from_slice(&self.0.to_be_bytes())
+    }
+
+    fn is_awaited(&self, command: &Bytes) -> bool {
+        command == AWAITED
     }
 
     fn skip_to(&mut self, index: u64) {

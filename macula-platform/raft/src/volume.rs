@@ -24,10 +24,13 @@ const LOG_LEN: u64 = 128 << 20;
 /// Space in bytes that a snapshot or a write needs beside its data.
 const OVERHEAD_LEN: u64 = 512 << 10;
 
-/// Interval of measurements while entries arrive.
+/// Size of the entries in bytes after which the volume is measured again. They take at most half of [`OVERHEAD_LEN`] on disk.
+const STEP_LEN: u64 = 64 << 10;
+
+/// Minimum interval of measurements.
 const INTERVAL_MIN: Duration = Duration::from_millis(50);
 
-/// Time for which the task waits for an entry or a snapshot, before it measures or requests again.
+/// Time for which the task waits for entries or a snapshot, before it measures or requests again.
 const IDLE_WAIT: Duration = Duration::from_secs(1);
 
 /// Time limit of the steps of a compaction that depend on other members.
@@ -193,11 +196,16 @@ impl<R: ReplicatedState> VolumeMonitor<R> {
     }
 
     async fn measure_later(&self, policy: &mut VolumePolicy) {
-        let mut applied = self.machine.applied();
+        let VolumeState { limit, should_compact, .. } = *self.state.borrow();
+        // On a full volume, any entry may be the deletion for which writes wait.
+        let step_len = if limit.pressure == VolumePressure::Normal { STEP_LEN } else { 1 };
+        let applied_len = self.machine.applied_len();
+        let next_len = applied_len.total() + step_len;
+
         tokio::time::sleep(INTERVAL_MIN).await;
         // Space that a compaction frees returns to the ballast before another program takes it.
-        if !self.state.borrow().should_compact {
-            drop(tokio::time::timeout(IDLE_WAIT, applied.changed()).await);
+        if !should_compact {
+            drop(tokio::time::timeout(IDLE_WAIT, applied_len.reaches(next_len)).await);
         }
         self.measure(policy).await;
     }

@@ -62,7 +62,7 @@ impl RaftRequestBody {
     /// Returns true for a [`heartbeat`] and for the requests of an election. A busy link must not depose a leader, or prevent one.
     pub(super) const fn is_urgent(&self) -> bool {
         match self {
-            Self::Append(request) => request.entries.is_empty() && request.prev_log_id.is_none(),
+            Self::Append(request) => is_heartbeat(request),
             Self::Vote(..) | Self::PreVote(_) => true,
             Self::TimeoutNow(_)
             | Self::Chunk(_)
@@ -129,6 +129,11 @@ pub(super) fn last_entry(request: &AppendEntriesRequest<Types>) -> Option<LogId>
 /// Returns a request without entries, which only tells the receiver of a vote.
 pub(super) const fn heartbeat(vote: Vote) -> AppendEntriesRequest<Types> {
     AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None }
+}
+
+/// Returns true for a [`heartbeat`], which depends on no earlier request.
+pub(super) const fn is_heartbeat(request: &AppendEntriesRequest<Types>) -> bool {
+    request.entries.is_empty() && request.prev_log_id.is_none()
 }
 
 /// Decodes a message from another node, within limits for its size, depth and number of elements.

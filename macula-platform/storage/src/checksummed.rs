@@ -62,10 +62,16 @@ pub fn sum(key: &[u8], body: &[u8]) -> [u8; SUM_LEN] {
 /// Encodes bytes as a row.
 pub fn seal_bytes(key: &[u8], body: &[u8]) -> Vec<u8> {
     let mut row = Vec::with_capacity(1 + SUM_LEN + body.len());
-    row.push(VERSION);
-    row.extend_from_slice(&sum(key, body));
-    row.extend_from_slice(body);
+    seal_into(&mut row, key, body);
     row
+}
+
+/// Appends bytes to a buffer, encoded as a row.
+#[doc(hidden)]
+pub fn seal_into(out: &mut Vec<u8>, key: &[u8], body: &[u8]) {
+    out.push(VERSION);
+    out.extend_from_slice(&sum(key, body));
+    out.extend_from_slice(body);
 }
 
 /// Verifies a row, and returns its body. `what` names the row in errors.

@@ -45,8 +45,14 @@ pub struct Pause {
 impl Pause {
     /// Waits, longer with each call.
     pub async fn wait(&mut self) {
+        tokio::time::sleep(self.next_delay()).await;
+    }
+
+    /// Returns the time to wait, which is longer with each call.
+    #[doc(hidden)]
+    pub fn next_delay(&mut self) -> Duration {
         self.failures = self.failures.saturating_add(1);
-        tokio::time::sleep(exponential_delay(RETRY_DELAY, RETRY_DELAY_MAX, self.failures)).await;
+        exponential_delay(RETRY_DELAY, RETRY_DELAY_MAX, self.failures)
     }
 }
 

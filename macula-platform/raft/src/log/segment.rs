@@ -185,14 +185,16 @@ impl LogSegment {
 
     /// Writes a batch to disk. Returns the position after it.
     pub(super) fn write(&self, at: u64, body: &[u8]) -> Result<u64, StoreError> {
-        let mut header = (body.len() as u64).to_be_bytes().to_vec();
-        header.extend_from_slice(&checksummed::sum(&[], body));
+        let mut header = [0; size_of::<u64>() + SUM_LEN];
+        let (body_len, sum) = header.split_at_mut(size_of::<u64>());
+        body_len.copy_from_slice(&(body.len() as u64).to_be_bytes());
+        sum.copy_from_slice(&checksummed::sum(&[], body));
 
         let len = space(body.len());
         let (first, rest) = body.split_at(body.len().min(DATA_LEN - HEADER_LEN));
         let mut sectors = Vec::with_capacity(len_of(len));
         sectors.push(FIRST);
-        sectors.extend(checksummed::seal_bytes(&key_of((self.name.number, at)), &header));
+        checksummed::seal_into(&mut sectors, &key_of((self.name.number, at)), &header);
         sectors.extend_from_slice(first);
         for part in rest.chunks(DATA_LEN) {
             sectors.push(NEXT);

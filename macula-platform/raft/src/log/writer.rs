@@ -1,14 +1,22 @@
 //! Writes the changes of a log to disk: together, and in order.
+//!
+//! The writer has a thread of its own, so a write wakes one thread on its way to the disk, and one on its way back.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
 use macula_platform_storage::media::{Pause, StoreError};
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::{mpsc, oneshot};
 
 use super::record::LogRecord;
 use super::segment::{ALLOCATION_LEN, FILE};
 use super::shared::SharedLog;
 use crate::{metrics, timer};
+
+/// Name of the thread. Linux shows 15 bytes.
+const THREAD_NAME: &str = "macula-raft-log";
 
 /// Maximum number of writes that wait for the disk. Further ones wait for capacity.
 pub(super) const WRITES_MAX: usize = 4_096;
@@ -31,6 +39,56 @@ pub(super) struct PendingLogWrite {
     pub(super) done: Option<OnWritten>,
 }
 
+/// Place where the writer runs.
+#[derive(Debug, Clone, Copy)]
+enum WriterHost {
+    /// A thread of its own, which may block.
+    Thread,
+    /// A task, on a runtime with one thread. The clock and the order of events of a simulation belong to that thread.
+    Task,
+}
+
+impl WriterHost {
+    /// Runs work that waits for the disk. Returns `None` after a panic.
+    async fn block<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        match self {
+            Self::Thread => catch_unwind(AssertUnwindSafe(work)).ok(),
+            Self::Task => macula_core::threads::spawn_blocking(work).await.ok(),
+        }
+    }
+
+    async fn sleep(self, delay: Duration) {
+        match self {
+            // The thread may outlast the runtime, and so its timers.
+            Self::Thread => std::thread::sleep(delay),
+            Self::Task => tokio::time::sleep(delay).await,
+        }
+    }
+}
+
+/// Starts the writer, which runs until the log is dropped.
+pub(super) fn start(
+    log: Arc<SharedLog>,
+    writes: mpsc::Receiver<PendingLogWrite>,
+) -> Result<(), StoreError> {
+    let runtime = Handle::current();
+    if runtime.runtime_flavor() == RuntimeFlavor::CurrentThread {
+        runtime.spawn(run(WriterHost::Task, log, writes));
+        return Ok(());
+    }
+
+    let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
+    match thread.spawn(move || runtime.block_on(run(WriterHost::Thread, log, writes))) {
+        Ok(_detached) => Ok(()),
+        Err(error) => {
+            Err(StoreError::Io { file: FILE, why: format!("cannot start its thread: {error}") })
+        }
+    }
+}
+
 /// Returns the records of a batch, in their order.
 fn records(batch: &[PendingLogWrite]) -> impl Iterator<Item = &LogRecord> + Clone {
     batch.iter().flat_map(|write| write.hint.iter().chain([&write.record]))
@@ -38,20 +96,23 @@ fn records(batch: &[PendingLogWrite]) -> impl Iterator<Item = &LogRecord> + Clon
 
 /// Writes until the log is dropped. Waits while the disk is full. After any other failure, the content of the file
 /// is unknown, and nothing more is written.
-pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingLogWrite>) {
+async fn run(host: WriterHost, log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingLogWrite>) {
+    let commit_writes = ::metrics::histogram!(metrics::COMMIT_WRITES);
+    let commit_time = ::metrics::histogram!(metrics::COMMIT);
+
     let mut received = Vec::new();
+    let mut batch = Vec::new();
     let mut has_failed = false;
     while !received.is_empty() || writes.recv_many(&mut received, WRITES_MAX).await > 0 {
         let count = batch_count(&received);
-        let mut batch: Vec<PendingLogWrite> = received.drain(..count).collect();
+        batch.extend(received.drain(..count));
 
         if !has_failed {
             let began = timer::now();
-            ::metrics::histogram!(metrics::COMMIT_WRITES)
-                .record(macula_core::metrics::real(batch.len() as u64));
+            commit_writes.record(macula_core::metrics::real(batch.len() as u64));
             let committed;
-            (batch, committed) = commit(&log, batch, &writes).await;
-            ::metrics::histogram!(metrics::COMMIT).record(timer::now() - began);
+            (batch, committed) = commit(host, &log, batch, &writes).await;
+            commit_time.record(timer::now() - began);
             match committed {
                 Ok(()) => log.on_written(batch.iter().map(|write| &write.record)),
                 Err(error) => {
@@ -62,7 +123,7 @@ pub(super) async fn run(log: Arc<SharedLog>, mut writes: mpsc::Receiver<PendingL
             }
         }
 
-        for done in batch.into_iter().filter_map(|write| write.done) {
+        for done in batch.drain(..).filter_map(|write| write.done) {
             let result = if has_failed { Err(StoreError::Failed { file: FILE }) } else { Ok(()) };
             // The caller may have stopped waiting.
             drop(done.send(result));
@@ -84,6 +145,7 @@ fn batch_count(waiting: &[PendingLogWrite]) -> usize {
 /// Writes a batch to disk, all or nothing, and returns it. Retries while the disk is full or the files are displaced: repeating a write does
 /// no harm.
 async fn commit(
+    host: WriterHost,
     log: &Arc<SharedLog>,
     mut batch: Vec<PendingLogWrite>,
     writes: &mpsc::Receiver<PendingLogWrite>,
@@ -93,14 +155,17 @@ async fn commit(
     loop {
         log.files.lag().await;
         let shared = Arc::clone(log);
-        let written = macula_core::threads::spawn_blocking(move || {
+        let written = host.block(move || {
             let committed = shared.files.append(records(&batch));
             (batch, committed)
         });
         let committed;
         // A panic of the library drops the channels of the callers, which then report a failure.
-        (batch, committed) = written.await.unwrap_or_else(|panic| {
-            (Vec::new(), Err(StoreError::Io { file: FILE, why: panic.to_string() }))
+        (batch, committed) = written.await.unwrap_or_else(|| {
+            (
+                Vec::new(),
+                Err(StoreError::Io { file: FILE, why: "the write has panicked".to_owned() }),
+            )
         });
 
         match &committed {
@@ -125,15 +190,14 @@ async fn commit(
 
         let mut has_space = false;
         while !has_space {
-            pause.wait().await;
+            host.sleep(pause.next_delay()).await;
             // A dropped or closed log waits for nothing.
             if writes.is_closed() || log.has_given_up() {
                 return (batch, Err(StoreError::Failed { file: FILE }));
             }
             let shared = Arc::clone(log);
-            let probed =
-                macula_core::threads::spawn_blocking(move || shared.files.probe(len)).await;
-            has_space = matches!(probed, Ok(Ok(())));
+            let probed = host.block(move || shared.files.probe(len)).await;
+            has_space = matches!(probed, Some(Ok(())));
         }
     }
 }

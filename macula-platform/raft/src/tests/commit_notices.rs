@@ -1,13 +1,13 @@
-//! Commit notices delay no entries, reach each follower, and prove no leadership.
+//! Commit notices delay no entries, reach each follower that waits for them, and prove no leadership.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use macula_platform_storage::harness::node;
 
-use super::Sum;
-use crate::harness::{Group, LATENCY, Lane};
-use crate::{Config, timer};
+use super::{AWAITED, Sum};
+use crate::harness::{Group, LATENCY, Lane, SETTLED, until};
+use crate::{Config, ConsensusNode, timer};
 
 /// Returns a cluster of three voters whose links have this latency, and its leader.
 async fn cluster(latency: Duration) -> (Group<Sum>, u8) {
@@ -21,7 +21,111 @@ async fn cluster(latency: Duration) -> (Group<Sum>, u8) {
 }
 
 async fn write(group: &Group<Sum>, leader: u8) -> u64 {
+    group.members[&leader].propose(Bytes::from_static(AWAITED)).await.unwrap().0
+}
+
+/// Commits a command for which nothing waits, right after a heartbeat.
+async fn write_unawaited(group: &Group<Sum>, leader: u8) -> u64 {
+    after_heartbeat(group, leader).await;
     group.members[&leader].propose(Bytes::from_static(b"x")).await.unwrap().0
+}
+
+/// Waits until a heartbeat of an idle leader has its response.
+async fn after_heartbeat(group: &Group<Sum>, leader: u8) {
+    tokio::time::sleep(Config::default().elections.lease).await;
+    let requests = || group.wires.asked(node(leader % 3 + 1), Lane::Raft);
+    for _ in 0..2 {
+        let before = requests();
+        until(|| requests() > before).await;
+    }
+    tokio::time::sleep(2 * LATENCY).await;
+}
+
+/// Returns the time that a member takes from now to apply an entry.
+async fn time_to_apply(member: &ConsensusNode<Sum>, index: u64) -> Duration {
+    let began = timer::now();
+    member.applied().wait_for(|applied| *applied >= index).await.unwrap();
+    timer::now() - began
+}
+
+fn notices(group: &Group<Sum>) -> u64 {
+    group.wires.notices.lock().values().sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_without_waiter_learns_of_commit_by_heartbeat() {
+    let group = Group::<Sum>::of(3, Config::default()).await;
+    let leader = group.leader().await;
+    after_heartbeat(&group, leader).await;
+    let before = notices(&group);
+
+    let index = write_unawaited(&group, leader).await;
+    let follower = &group.members[&(leader % 3 + 1)];
+    assert!(time_to_apply(follower, index).await <= Config::default().elections.heartbeat);
+    follower.request_commit();
+    assert_eq!(notices(&group), before);
+
+    let index = write(&group, leader).await;
+    assert_eq!(time_to_apply(follower, index).await, LATENCY);
+    assert_eq!(notices(&group), before + 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_that_comes_after_commit_gets_notice_in_one_round_trip() {
+    let group = Group::<Sum>::of(3, Config::default()).await;
+    let leader = group.leader().await;
+    let index = write_unawaited(&group, leader).await;
+    tokio::time::sleep(10 * LATENCY).await;
+
+    let (follower, before) = (&group.members[&(leader % 3 + 1)], notices(&group));
+    follower.request_commit();
+    follower.request_commit();
+    assert_eq!(time_to_apply(follower, index).await, 2 * LATENCY);
+    assert_eq!(notices(&group), before + 2, "expected one request, and one notice");
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_that_comes_before_response_gets_notice_with_commit() {
+    let group = Group::<Sum>::of(3, Config::default()).await;
+    let leader = group.leader().await;
+    let follower = &group.members[&(leader % 3 + 1)];
+    let last = follower.last_log();
+    let wait = async {
+        while follower.last_log() == last {
+            tokio::time::sleep(LATENCY).await;
+        }
+        follower.request_commit();
+    };
+
+    let (index, ()) = tokio::join!(write_unawaited(&group, leader), wait);
+    assert!(time_to_apply(follower, index).await <= 2 * LATENCY);
+}
+
+#[tokio::test(start_paused = true)]
+async fn distant_follower_gets_each_notice() {
+    let latency = Duration::from_millis(25);
+    let (group, leader) = cluster(latency).await;
+    for _ in 0..5 {
+        let index = write_unawaited(&group, leader).await;
+        let follower = &group.members[&(leader % 3 + 1)];
+        assert!(time_to_apply(follower, index).await <= latency + 2 * LATENCY);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_that_is_rolled_back_gets_each_notice() {
+    let mut group = Group::<Sum>::of(3, Config::default()).await;
+    let leader = group.leader().await;
+    let follower = leader % 3 + 1;
+    write_unawaited(&group, leader).await;
+
+    group.kill(follower).await;
+    group.wires.without_frames.lock().insert(node(follower));
+    group.start(follower).await;
+    group.all_applied(leader).await;
+    tokio::time::sleep(SETTLED).await;
+    let index = write_unawaited(&group, leader).await;
+    assert!(time_to_apply(&group.members[&follower], index).await <= 2 * LATENCY);
 }
 
 #[tokio::test(start_paused = true)]

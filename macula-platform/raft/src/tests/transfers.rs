@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
-use macula_core::network::{BoxedFuture, RequestHandler};
+use macula_core::network::{BoxedFuture, Caller, RequestHandler};
 use macula_core::settings::ms;
 use macula_platform_storage::harness::{assert_fails, node};
 use parking_lot::Mutex;
@@ -43,6 +43,10 @@ impl RequestHandler for PassiveSuccessor {
         }
         self.requests.lock().push(timer::now());
         Box::pin(std::future::ready(Ok(wire::write(&RaftResponse::TimeoutNow(true)).unwrap())))
+    }
+
+    fn serve_frame(&self, caller: Caller, frame: Bytes) -> BoxedFuture<'static, Option<Vec<u8>>> {
+        self.member.serve_frame(caller, frame)
     }
 }
 

@@ -318,8 +318,7 @@ fn build(
     let own = own_contact(node, &discovery, &sockets, is_relayed);
 
     let dht = dht_handle(&credentials, &own, &discovery, &book, &access);
-    let quota = dht.quota().clone();
-    let served = ServiceRegistry::new(access.clone(), quota.clone());
+    let served = ServiceRegistry::new(access.clone(), dht.quota().clone());
     if is_bootstrap {
         served.close();
     }
@@ -327,7 +326,7 @@ fn build(
     let subscriptions = Arc::new(dht.in_space(space::SUB));
     let (handlers, tasks) = HandlerTasks::new("handlers", rpc::TASKS_MAX)?;
     let drain = served.drain_signal().clone();
-    let host = pubsub::SubscriberHost { tasks: tasks.clone(), drain, quota };
+    let host = pubsub::SubscriberHost { tasks: tasks.clone(), drain, quota: dht.quota().clone() };
     let pubsub = PubSub::new(node, realm, access.clone(), subscriptions, discovery.pubsub, host);
 
     let overlay = attach_networks(node, &sockets, &discovery.relay, &nat_config, is_relayed);

@@ -63,7 +63,7 @@ struct PortRoute {
 }
 
 enum FrameTaskInput {
-    Open(OpenFrame),
+    Open(OpenPortFrame),
     Cancel(u64),
 }
 
@@ -96,7 +96,7 @@ impl InboundFrames {
         let (port, caller) = self.route(link, to)?;
         let response = port.handler.serve_frame(caller, frame.body.slice_ref(body));
         let guard = link.acquire_for_peer();
-        let open = OpenFrame { response, reply_to, guard, _memory: memory };
+        let open = OpenPortFrame { response, reply_to, guard, _memory: memory };
 
         let mut task = self.task.lock();
         // A connection has ended before `close` is called, so no task starts after that.
@@ -159,7 +159,7 @@ impl FrameReplyTo {
 }
 
 /// Frame whose handler has not ended.
-struct OpenFrame {
+struct OpenPortFrame {
     response: BoxedFuture<'static, Option<Vec<u8>>>,
     /// `None` for a notice.
     reply_to: Option<FrameReplyTo>,
@@ -167,7 +167,7 @@ struct OpenFrame {
     _memory: MemoryPermit,
 }
 
-impl OpenFrame {
+impl OpenPortFrame {
     /// Polls the handler, and responds once it has ended. A panic declines only this frame.
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let polled = catch_unwind(AssertUnwindSafe(|| self.response.as_mut().poll(context)));
@@ -184,7 +184,7 @@ impl OpenFrame {
 /// Polls the open frames of a connection in the order of their arrival, until it has ended. Usually one or two are open,
 /// so all share one waker.
 async fn poll_open_frames(mut inputs: mpsc::Receiver<FrameTaskInput>) {
-    let mut open = Vec::<OpenFrame>::new();
+    let mut open = Vec::<OpenPortFrame>::new();
     poll_fn(|context| {
         while let Poll::Ready(input) = inputs.poll_recv(context) {
             match input {

@@ -24,7 +24,8 @@ macula_core::settings! {
         pub watch_wait_ms: u64 = 10_000, 100..=60_000, millis "watch_wait";
         /// Maximum number of events that a watch buffers.
         pub watch_events_max: usize = 256, 1..=1_000;
-        /// Maximum number of sessions of a client. Each has up to 64 commands in flight. Commands with a time limit above 10 s have as many again.
+        /// Maximum number of sessions of a client. Each has up to 64 commands in flight. Commands with a time limit above
+        /// 10 s have as many again.
         pub sessions_max: usize = 16, 1..=64;
     }
 }

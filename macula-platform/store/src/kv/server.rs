@@ -513,7 +513,11 @@ pub(super) async fn read<T>(
 ) -> Result<T, KvErrorResponse> {
     let query = || query(&member.state());
     match level {
-        Consistency::Stale if member.is_in_group() => return Ok(query()),
+        Consistency::Stale if member.is_in_group() => {
+            // The reader is likely to return.
+            watches::follow_next_change(member);
+            return Ok(query());
+        }
         Consistency::Stale => return Err(KvErrorResponse::NotLeader(None)),
         Consistency::Lease => {
             if let Some(until) = member.lease_until() {

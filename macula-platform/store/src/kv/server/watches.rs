@@ -37,6 +37,14 @@ impl EventWait {
     }
 }
 
+/// Makes a follower apply the next change of any key as soon as that is committed, as if a watch waited for it.
+pub(super) fn follow_next_change(member: &KvMember) {
+    let is_new = member.state().park(Bytes::new()).is_new;
+    if is_new {
+        member.request_commit();
+    }
+}
+
 /// Returns at most `max` events after a revision, and waits for them. Only a member with contact to the
 /// cluster reports that there are none. The wait ends early if another node needs the capacity.
 pub(super) async fn events(
@@ -79,12 +87,21 @@ pub(super) async fn events(
             if reports_progress || now >= idle_until || capacity.must_yield() {
                 // A lower revision than the client's tells it that this member is behind.
                 let upto = upto.min(state.revision());
+                drop(state);
+
+                // A client that does not wait here may ask again for a revision that it knows to be committed.
+                member.request_commit();
                 return Ok(Events { events: Vec::new(), upto, has_more: false });
             }
 
             // Once progress is due, the change of any key ends the wait.
             state.park(if is_progress_due { Bytes::new() } else { prefix.clone() })
         };
+
+        // A follower has not asked for the commit notices of entries that came before the prefix.
+        if watch.is_new {
+            member.request_commit();
+        }
 
         let until = if is_progress_due { idle_until } else { busy_until };
         let check_at = until.min(now + CONTACT_CHECK_INTERVAL);

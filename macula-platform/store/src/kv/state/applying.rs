@@ -32,6 +32,10 @@ const ALL_LEN: &str = "bytes of keys and values";
 /// Maximum number of skipped ranges. The events before an older one are deleted.
 const SKIPPED_MAX: usize = 1_024;
 
+/// Maximum size of an entry whose keys a follower compares with the watches, in bytes. Decoding a longer entry twice
+/// would cost more than its commit notice.
+const EXAMINED_LEN_MAX: usize = 4 << 10;
+
 /// Receiver of the result of a command.
 type OnResult<'a> = &'a mut dyn FnMut(&StoredResult);
 
@@ -51,6 +55,21 @@ impl ReplicatedState for State {
             None => self.apply_single(index, entry, &mut |_| {}),
         });
         self.wake_waiters();
+    }
+
+    /// Returns true if an entry may change a watched key.
+    fn is_awaited(&self, entry: &Bytes) -> bool {
+        if !self.has_watches() {
+            return false;
+        }
+        if entry.len() > EXAMINED_LEN_MAX {
+            return true;
+        }
+
+        sliced::within(entry, || match shared_commands(entry) {
+            Some(mut commands) => commands.any(|command| self.may_change_watched_key(command)),
+            None => self.may_change_watched_key(entry),
+        })
     }
 
     fn index_offset(&self) -> u64 {
@@ -119,6 +138,28 @@ impl ReplicatedState for State {
 }
 
 impl State {
+    /// Returns true if an encoded command that is not applied yet may change a watched key.
+    fn may_change_watched_key(&self, command: &[u8]) -> bool {
+        if let Some(put) = CompactPut::decode(command) {
+            return self.is_watched(put.key);
+        }
+
+        match decode(command).map(|request: KvSessionRequest| request.command) {
+            Ok(Command::Txn(txn)) => {
+                let mut ops = txn.then.iter().chain(&txn.otherwise);
+                ops.any(|op| !matches!(op, TxnOp::Get(_)) && self.is_watched(op.key()))
+            }
+            // Entries in flight may still add keys to the lease. A large entry has another form.
+            Ok(Command::Revoke { .. }) | Err(_) => true,
+            Ok(
+                Command::Open
+                | Command::Grant { .. }
+                | Command::Compact { .. }
+                | Command::NoteLeft(_),
+            ) => false,
+        }
+    }
+
     /// Applies an entry, and encodes its result.
     fn apply_answered(&mut self, index: u64, entry: &[u8]) -> Bytes {
         let Some(commands) = shared_commands(entry) else {

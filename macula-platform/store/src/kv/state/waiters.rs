@@ -44,6 +44,8 @@ struct AwaitedCondition {
 pub(in crate::kv) struct ParkedWatch {
     prefix: Bytes,
     woken: watch::Receiver<Revision>,
+    /// True if the state has not known the prefix before.
+    pub(in crate::kv) is_new: bool,
 }
 
 impl ParkedWatch {
@@ -75,9 +77,10 @@ impl State {
             table.sweep_count = 2 * table.prefixes.len() + UNUSED_PREFIXES_MAX;
         }
 
+        let is_new = !table.prefixes.contains_key(&prefix);
         let new = || watch::Sender::new(self.revision);
         let woken = table.prefixes.entry(prefix.clone()).or_insert_with(new).subscribe();
-        ParkedWatch { prefix, woken }
+        ParkedWatch { prefix, woken, is_new }
     }
 
     /// Returns a future that is ready once a condition holds, or earlier. The condition runs after each entry, so it has
@@ -93,6 +96,16 @@ impl State {
             conditions.push(AwaitedCondition { holds: Box::new(holds), wake });
         }
         async move { woken.await.unwrap_or_default() }
+    }
+
+    /// Returns true if any prefix is parked. A prefix may outlast its watches until a key with it changes.
+    pub(super) fn has_watches(&self) -> bool {
+        !self.waiters.0.lock().prefixes.is_empty()
+    }
+
+    /// Returns true if a key has a parked prefix.
+    pub(super) fn is_watched(&self, key: &[u8]) -> bool {
+        self.waiters.0.lock().longest_prefix_of(key).is_some()
     }
 
     /// Wakes the tasks that the last entry concerns.
@@ -175,6 +188,7 @@ impl Eq for StateWaiters {}
 mod tests {
     use bytes::Bytes;
     use futures_util::FutureExt as _;
+    use macula_core::wire::encode;
     use macula_platform_raft::ReplicatedState as _;
     use proptest::prelude::*;
 
@@ -198,6 +212,11 @@ mod tests {
             put(&mut state, 1, b"first");
             let before = state.revision();
             let watches: Vec<_> = prefixes.into_iter().map(|prefix| state.park(prefix.into())).collect();
+
+            let is_watched = watches.iter().any(|watch| key.starts_with(&watch.prefix));
+            let compact = CompactPut { header: SessionHeader::default(), key: &key, value: b"v" };
+            prop_assert_eq!(state.is_awaited(&shared_entry(&[compact.encode()])), is_watched);
+            prop_assert_eq!(state.is_awaited(&encode(&compact.to_request())?), is_watched);
 
             put(&mut state, 2, &key);
             for mut watch in watches {

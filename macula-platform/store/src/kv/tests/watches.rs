@@ -9,10 +9,10 @@ use macula_platform_storage::harness::node;
 use super::scripted::single;
 use crate::kv::command::{Txn, TxnOp};
 use crate::kv::harness::World;
-use crate::kv::{WatchError, WatchInternals as _, WatchUpdate};
+use crate::kv::{Consistency, Kv, Watch, WatchError, WatchInternals as _, WatchUpdate};
 
 /// The next events, as numbers.
-async fn numbers(watch: &mut crate::kv::Watch, count: usize) -> Vec<u64> {
+async fn numbers(watch: &mut Watch, count: usize) -> Vec<u64> {
     let mut numbers = Vec::new();
     while numbers.len() < count {
         match watch.next().await {
@@ -218,4 +218,71 @@ async fn overdue_progress_is_reported_with_the_next_change() {
     });
     assert_eq!(update, Ok(WatchUpdate::Progress(other)));
     assert!(timer::now() - written_at <= LATENCY);
+}
+
+/// Time within which a commit notice has its effect: far less than the interval of heartbeats.
+const NOTICE_TIME: Duration = LATENCY.saturating_mul(6);
+
+/// Returns three voters, a follower, its local client, and a client of another node.
+async fn with_follower() -> (World, u8, Kv, Kv) {
+    let mut world = World::of(3, raft::Config::default()).await;
+    let follower = world.leader().await % 3 + 1;
+    let (local, writer) = (world.client_at(follower, true), world.client());
+    (world, follower, local, writer)
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_gets_commit_notices_only_for_the_keys_of_its_watches() {
+    let (world, follower, local, writer) = with_follower().await;
+    let mut watch = local.watch("watched/", None).await.unwrap();
+    let _watching = tokio::spawn(async move { while watch.next().await.is_ok() {} });
+
+    // A heartbeat may bring one commit or another.
+    let prompt_count = async |key: &'static str| {
+        let mut count = 0;
+        for _ in 0..10 {
+            let revision = writer.put(key, "1").await.unwrap();
+            tokio::time::sleep(NOTICE_TIME).await;
+            count += u32::from(world.group.members[&follower].state().revision() == revision);
+            tokio::time::sleep(NOTICE_TIME * 4).await;
+        }
+        count
+    };
+    assert!(prompt_count("other").await < 5);
+    assert_eq!(prompt_count("watched/key").await, 10);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_at_follower_waits_for_no_heartbeat() {
+    let (_world, _, local, writer) = with_follower().await;
+    for round in 0..5 {
+        let lease = writer.grant(Duration::from_secs(60)).await.unwrap().lease;
+        let mut watch = local.watch("key", None).await.unwrap();
+
+        // The watch comes after the commit of the put, and before that of the revocation.
+        writer.put("key", "1").lease(lease).await.unwrap();
+        let put = tokio::time::timeout(NOTICE_TIME, watch.next()).await;
+        assert!(matches!(put, Ok(Ok(_))), "round {round}: {put:?}");
+
+        let ((deletion, seen_at), revoked_at) =
+            tokio::join!(async { (watch.next().await, timer::now()) }, async {
+                tokio::time::sleep(NOTICE_TIME * 4).await;
+                writer.revoke(lease).await.unwrap();
+                timer::now()
+            });
+        assert!(deletion.unwrap().item.is_none() && seen_at <= revoked_at + NOTICE_TIME);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn repeated_stale_reads_at_follower_wait_for_no_heartbeat() {
+    let (_world, _, local, writer) = with_follower().await;
+    let read = || local.get("key").consistency(Consistency::Stale);
+    read().await.unwrap();
+    for _ in 0..10 {
+        let revision = writer.put("key", "1").await.unwrap();
+        tokio::time::sleep(NOTICE_TIME).await;
+        assert_eq!(read().await.unwrap().map(|item| item.modified), Some(revision));
+        tokio::time::sleep(NOTICE_TIME * 4).await;
+    }
 }

@@ -15,10 +15,17 @@ thread_local! {
 
 /// Runs a function whose decoded keys and values are slices of `source`, as far as they are read from there.
 pub(super) fn within<T>(source: &Bytes, decode: impl FnOnce() -> T) -> T {
-    let outer = SOURCE.replace(Some(source.clone()));
-    let decoded = decode();
-    SOURCE.set(outer);
-    decoded
+    let _outer = OuterSource(SOURCE.replace(Some(source.clone())));
+    decode()
+}
+
+/// Earlier source of the thread, which is restored when this is dropped, also by a panic.
+struct OuterSource(Option<Bytes>);
+
+impl Drop for OuterSource {
+    fn drop(&mut self) {
+        SOURCE.set(self.0.take());
+    }
 }
 
 /// Decodes a key or a value, from the same forms as [`Bytes`] does.

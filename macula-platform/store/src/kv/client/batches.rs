@@ -134,11 +134,11 @@ pub(super) enum Batchable {
 
 impl Batchable {
     /// Sets the session and the serial number of a command.
-    pub(super) const fn set_header(&mut self, new: SessionHeader) {
+    pub(super) fn set_header(&mut self, new: SessionHeader) {
         match self {
             Self::Put { header, .. } => *header = new,
             Self::Request(KvRequest::Apply(apply)) => apply.set_header(new),
-            Self::Request(_) => {}
+            Self::Request(read) => debug_assert!(false, "only a command has a header: {read:?}"),
         }
     }
 
@@ -154,15 +154,15 @@ impl Batchable {
         }
     }
 
-    /// Returns the request for an attempt of its own.
-    fn alone(&mut self) -> &mut KvRequest {
+    /// Turns a put into a request that can leave alone, and returns the request.
+    fn make_single(&mut self) -> &mut KvRequest {
         match self {
             Self::Request(request) => request,
             // All releases know this form. The leader logs a blind put in the compact form if it can.
             Self::Put { header, key, value } => {
                 let put = header.with(put_command(take(key), take(value)));
                 *self = Self::Request(KvRequest::Apply(Apply::blind(put)));
-                self.alone()
+                self.make_single()
             }
         }
     }
@@ -193,9 +193,9 @@ impl BatchQueue {
                 Ok(Answered { reply, was_tried: false, cluster: route.cluster })
             }
             Some((route, failed)) => {
-                Box::pin(router.retry(request.alone(), target, until, route, failed)).await
+                Box::pin(router.retry(request.make_single(), target, until, route, failed)).await
             }
-            None => router.send(request.alone(), target, until, Duration::ZERO, used).await,
+            None => router.send(request.make_single(), target, until, Duration::ZERO, used).await,
         }
     }
 

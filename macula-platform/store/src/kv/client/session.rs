@@ -6,7 +6,7 @@ use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OnceCell, Semaphore, SemaphorePermit};
 
-use crate::kv::command::{BRIEF_SESSION_MARK, SessionHeader};
+use crate::kv::command::{BRIEF_SESSION_MARK, SessionHeader, is_brief};
 use crate::kv::limits::ANSWERS_MAX;
 
 /// Maximum distance between the commands of a session that are in flight. Voters store more
@@ -99,10 +99,15 @@ impl InFlightCommand<'_> {
     /// Returns the header of the command, in a session that was opened at this position.
     pub(super) fn header(&self, opened: u64) -> SessionHeader {
         let step = self.sessions.kind.serial_step();
+        let serial = self.serial * step;
+        debug_assert!(
+            !is_brief(self.session.id) || serial.is_multiple_of(2),
+            "the leader takes the odd serial numbers of a brief session"
+        );
         SessionHeader {
             session: self.session.id,
             opened,
-            serial: self.serial * step,
+            serial,
             done_below: self.done_below * step,
         }
     }

@@ -17,6 +17,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Growth of the events in bytes after which their limit is computed again, because the volumes may have changed it.
 const RECHECK_LEN: u64 = 64 << 10;
 
+/// Time after which that limit is computed again without growth. A full volume lowers the limit, and also ends the growth.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The events take at most this fraction of the size that the volumes allow for the keys.
 const VOLUME_PARTS: u64 = 8;
 
@@ -47,10 +50,12 @@ impl StoreServer {
 
             let check_len = due_len.clamp(len, len + RECHECK_LEN);
             let grown = member.state().until(move |state| leads && state.events_len() > check_len);
+            let depends_on_volumes = leads && len > VOLUME_LEN_MIN / VOLUME_PARTS;
             tokio::select! {
                 biased;
                 changed = changes.changed() => if changed.is_err() { return },
                 () = grown => {}
+                () = tokio::time::sleep(RECHECK_INTERVAL), if depends_on_volumes => {}
             }
         }
     }

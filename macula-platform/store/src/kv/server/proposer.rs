@@ -1,4 +1,4 @@
-//! Way of admitted commands into the log, in as few entries as cost no time.
+//! Proposes the commands of clients at the leader, and merges those that wait into one log entry.
 //!
 //! Commands are proposed at once if the log has no entry in flight. Otherwise they wait for that entry, as they would in the
 //! replication, which has one request in flight to each member. All commands that have waited then share one entry, and so

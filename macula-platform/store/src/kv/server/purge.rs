@@ -63,8 +63,8 @@ impl StoreServer {
             biased;
             () = Box::pin(scrub_after_purges(&member)) => {}
             () = Box::pin(self.purge_periodically(&member)) => {}
-            () = Box::pin(self.release_large_results(&member, RESULT_AGE, |_| true)) => {}
-            () = Box::pin(self.release_large_results(&member, BRIEF_RESULT_AGE, SessionResults::is_brief)) => {}
+            () = Box::pin(self.release_aged_results(&member, RESULT_AGE, large_results)) => {}
+            () = Box::pin(self.release_aged_results(&member, BRIEF_RESULT_AGE, large_brief_results)) => {}
         }
     }
 
@@ -131,15 +131,14 @@ impl StoreServer {
 
     /// Frees the space of the selected results once they have an age, while the member leads. Their clients have ended or
     /// are idle, because a later command would have acknowledged them. Never ends.
-    async fn release_large_results(
+    async fn release_aged_results(
         &self,
         member: &KvMember,
         age: Duration,
-        is_selected: fn(&SessionResults) -> bool,
+        select: fn(&KvMember) -> Vec<SessionResults>,
     ) {
         loop {
-            let mut results = member.state().session_results(RESULTS_LEN_MIN);
-            results.retain(is_selected);
+            let results = select(member);
             tokio::time::sleep(age).await;
             if leads(member) {
                 // The next round finds the results that remain after a failure.
@@ -201,6 +200,18 @@ impl StoreServer {
 
 fn leads(member: &KvMember) -> bool {
     member.leader_in_contact() == Some(member.id())
+}
+
+/// Returns the results that take much space in snapshots. A follower notes them too, because it may lead when they are old.
+fn large_results(member: &KvMember) -> Vec<SessionResults> {
+    member.state().session_results(RESULTS_LEN_MIN)
+}
+
+/// Returns the results of brief sessions that take much memory, if the member leads.
+fn large_brief_results(member: &KvMember) -> Vec<SessionResults> {
+    let mut results = if leads(member) { large_results(member) } else { Vec::new() };
+    results.retain(|results| results.is_brief() && results.kept_len >= RESULTS_LEN_MIN);
+    results
 }
 
 /// Scrubs the files whenever the state has a later purge than they have. Never ends.

@@ -20,13 +20,13 @@ use crate::kv::wire::report::report_of;
 /// Minimum interval at which the leader asks the other voters.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Further time after which the leader asks, if little was written. Another program may fill the volumes.
+/// Maximum further time until the leader asks, even without writes, because another program may fill the volumes.
 const IDLE_WAIT: Duration = Duration::from_secs(2);
 
-/// Change of the state's size in bytes from which much was written. The reserve of a volume is far larger.
+/// Change of the state's size in bytes after which the leader asks at once. The ballast of a volume is far larger.
 const WRITTEN_LEN: u64 = 64 << 10;
 
-/// Number of commands from which much was written, even if the state has kept its size.
+/// Number of commands after which the leader asks at once. Writes that replace old events may leave the size unchanged.
 const WRITTEN_COUNT: u64 = 1_000;
 
 /// Timeout of a voter's report.

@@ -1,6 +1,7 @@
 //! Commands of clients at the leader: their checks, and their way into the log.
 
 use std::borrow::Cow;
+use std::mem::take;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,6 +40,14 @@ enum BatchForm {
     Separate,
     /// Each command is an entry that the leader has encoded, because release 0.1.0 has another decoder.
     Reencoded,
+}
+
+/// Form of a single command in the log.
+enum EntryForm {
+    /// The command has an entry of its own.
+    Own(Bytes),
+    /// The command is part of a shared entry. Its result is that of the part at `result_index`.
+    Shared { parts: SharedCommands, result_index: usize },
 }
 
 /// Checks of the commands in one request, with the capacity that they hold until they are applied.
@@ -103,7 +112,7 @@ impl StoreServer {
         let command = apply.command();
         let compact = CompactPut::of(apply.header(), command)
             .filter(|_| apply.is_blind && self.shares_entries(member));
-        let encoded = match compact {
+        let mut encoded = match compact {
             Some(put) => put.encode(),
             None => encode_for_log(apply, caller.node())?,
         };
@@ -111,23 +120,28 @@ impl StoreServer {
         let mut admission = self.admission(member, caller, encoded.len())?;
         admission.admit(command).await?;
 
-        let proposer = &self.0.proposer;
-        let (commands, index) = if is_wide(command)
-            && let Some(commands) = Box::pin(self.divided(member, caller, apply)).await?
+        let form = if is_wide(command)
+            && let Some(parts) = Box::pin(self.divided(member, caller, apply)).await?
         {
-            (SharedCommands::new(&commands), HEAD_INDEX)
+            EntryForm::Shared { parts: SharedCommands::new(&parts), result_index: HEAD_INDEX }
         } else if self.takes_large_entry(member, command, apply.is_blind) {
-            return proposer.commit(member, large_entry(&encoded)).await.map(KvResponse::Applied);
+            EntryForm::Own(large_entry(&encoded))
         } else if compact.is_some() || self.is_merged(member, command, encoded.len()) {
-            (SharedCommands::new(&[&encoded]), 0)
+            EntryForm::Shared { parts: SharedCommands::new(&[&encoded]), result_index: 0 }
         } else {
             // An undivided wide transaction is refused when it is applied. The session then refuses its duplicates too.
-            return proposer.commit(member, encoded).await.map(KvResponse::Applied);
+            EntryForm::Own(take(&mut encoded))
         };
         drop(encoded);
 
-        let responses = proposer.commit_shared(member, commands).await;
-        Ok(responses.into_iter().nth(index).unwrap_or(KvResponse::Deferred))
+        let proposer = &self.0.proposer;
+        match form {
+            EntryForm::Own(entry) => proposer.commit(member, entry).await.map(KvResponse::Applied),
+            EntryForm::Shared { parts, result_index } => {
+                let responses = proposer.commit_shared(member, parts).await;
+                Ok(responses.into_iter().nth(result_index).unwrap_or(KvResponse::Deferred))
+            }
+        }
     }
 
     /// Returns true if a command of `len` bytes waits for the entry in flight, and shares the next one with other requests.
@@ -350,7 +364,8 @@ impl WriteAdmission<'_> {
         form: BatchForm,
     ) -> Result<Option<Cow<'c, [u8]>>, KvErrorResponse> {
         let Self { member, caller, .. } = *self;
-        let request = match CompactPut::decode(encoded) {
+        let compact = CompactPut::decode(encoded);
+        let request = match compact {
             Some(put) if form == BatchForm::Shared && self.is_within_quota => {
                 // Such a put is valid, and has neither a lease nor a reserved key.
                 caller.check_path(PartPath::One(put.key)).map_err(KvErrorResponse::Forbidden)?;
@@ -367,6 +382,15 @@ impl WriteAdmission<'_> {
         permissions::check_command_keys(member, caller, &request.command)?;
         permissions::check_command(member, caller, &request.command).await?;
         self.admit(&request.command).await?;
+
+        // A put keeps no replaced value in any form.
+        if compact.is_some() {
+            if form == BatchForm::Shared {
+                return Ok(Some(Cow::Borrowed(encoded)));
+            }
+            let blind = encode_for_log(&Apply::blind(request), caller.node())?;
+            return Ok(Some(Cow::Owned(blind.into())));
+        }
 
         // The client's bytes are logged only if they have no further field, which voters might read as the leader's.
         let is_entry =

@@ -83,6 +83,11 @@ impl StoredResult {
         }
     }
 
+    /// Returns the size of the result in memory, roughly, in bytes.
+    pub(super) const fn kept_len(&self) -> usize {
+        if matches!(self, Self::Blind { .. }) { 0 } else { self.len() }
+    }
+
     /// Encodes the result for a client.
     pub(super) fn encode(&self) -> Bytes {
         match self {

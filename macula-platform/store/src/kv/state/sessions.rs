@@ -26,6 +26,8 @@ pub(in crate::kv) struct SessionResults {
     session: u128,
     opened: u64,
     last_serial: u64,
+    /// Size of the results in memory, in bytes. Blind ones take space only in snapshots.
+    pub(in crate::kv) kept_len: u64,
 }
 
 impl SessionResults {
@@ -143,14 +145,20 @@ impl KvSessionTable {
         let large = self.by_id.iter().filter(|(_, session)| session.len() >= len_min);
         let results = large.filter_map(|(id, session)| {
             let (last_serial, _) = session.results.range(..RELEASE_SERIAL).next_back()?;
-            Some(SessionResults { session: *id, opened: session.opened, last_serial: *last_serial })
+            let kept_len = session.results.values().map(|result| result.kept_len() as u64).sum();
+            Some(SessionResults {
+                session: *id,
+                opened: session.opened,
+                last_serial: *last_serial,
+                kept_len,
+            })
         });
         results.collect()
     }
 
     /// Returns the header of a command that releases these results; `None` if none with keys or values is left.
     pub(super) fn release_header(&self, results: SessionResults) -> Option<SessionHeader> {
-        let SessionResults { session, opened, last_serial } = results;
+        let SessionResults { session, opened, last_serial, .. } = results;
         let stored = self.by_id.get(&session).filter(|stored| stored.opened == opened)?;
         let (last_with_data, _) =
             stored.results.range(..=last_serial).rfind(|(_, result)| has_data(result))?;

@@ -83,8 +83,8 @@ impl State {
         ParkedWatch { prefix, woken, is_new }
     }
 
-    /// Returns a future that is ready once a condition holds, or earlier. The condition runs after each entry, so it has
-    /// to be cheap.
+    /// Returns a future that is ready once a condition holds, or once all waiters are woken. So the caller has to look at
+    /// the state again. The condition runs after each entry, and has to be cheap.
     pub(in crate::kv) fn until<C: Fn(&Self) -> bool + Send + 'static>(
         &self,
         holds: C,
@@ -136,7 +136,9 @@ impl State {
 impl WaiterTable {
     /// Returns the longest of the `prefixes` that a key has.
     fn longest_prefix_of<'a>(&self, mut key: &'a [u8]) -> Option<&'a [u8]> {
-        // If the last prefix up to the key is none of the key, the bytes that both share have all prefixes of the key.
+        // In sorted order, the prefixes of a key come before it, the longest last. So the candidate is the last prefix up to
+        // the key. If the candidate differs from the key at some byte, no prefix of the key reaches that byte. The search
+        // then continues with the bytes before it.
         loop {
             let up_to_key = (Bound::Unbounded, Bound::Included(key));
             let (last, _) = self.prefixes.range::<[u8], _>(up_to_key).next_back()?;

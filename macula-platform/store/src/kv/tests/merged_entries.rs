@@ -213,3 +213,44 @@ async fn writes_wait_for_no_entry_between_distant_voters() {
     wires.mend();
     assert_eq!(entries().await, 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn requests_beyond_the_limits_of_a_merged_entry_share_a_further_one() {
+    let cluster = MergingCluster::new().await;
+    let service = &cluster.world.services[&cluster.leader];
+    for (count, len) in [(5, 60_000), (300, 1)] {
+        let send = async |number| {
+            tokio::time::sleep(raft::harness::LATENCY).await;
+            let command = Command::Txn(commit(number, len, Compare::Absent));
+            answered(service, 50, KvRequest::Apply(SessionHeader::default().with(command).into()))
+                .await
+        };
+        let (responses, entries) = cluster.behind_entry(join_all((0..count).map(send))).await;
+        assert_eq!(entries, 2, "{count} commits of {len} bytes");
+
+        for (number, response) in responses.iter().enumerate() {
+            let KvResponse::Applied(result) = response else { panic!("{response:?}") };
+            let Ok(KvCommandResult::Done { revision, .. }) = decode(result) else { panic!() };
+            assert_eq!(cluster.member().state().item(&row(number)).unwrap().modified, revision);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn merged_writes_are_applied_once_whenever_their_leader_is_cut_off() {
+    // The writes arrive after one latency, wait for another one, and are committed after two more.
+    for steps in 0..6 {
+        let cluster = MergingCluster::sharing().await;
+        let puts = join_all(cluster.clients.iter().map(|kv| kv.put("key", "1")));
+        let cut = async {
+            tokio::time::sleep(raft::harness::LATENCY * steps).await;
+            cluster.world.cut(cluster.leader);
+        };
+        let first = cluster.first.put("first", "1").timeout(Duration::from_millis(100));
+        let (_first, revisions, ()) = tokio::join!(biased; first, puts, cut);
+
+        let last = revisions.into_iter().map(Result::unwrap).max();
+        let item = cluster.clients[0].get("key").await.unwrap().unwrap();
+        assert_eq!((item.version, Some(item.modified)), (4, last), "cut after {steps} steps");
+    }
+}

@@ -178,6 +178,19 @@ async fn large_results_of_ended_clients_are_freed_soon_after_their_time_limit_by
 }
 
 #[tokio::test(start_paused = true)]
+async fn put_that_replaces_a_large_value_causes_no_early_release() {
+    let mut world = World::of(1, raft::Config::default()).await;
+    let kv = world.client();
+    for _ in 0..2 {
+        kv.put("large", vec![7; 64 << 10]).await.unwrap();
+    }
+
+    let last = world.group.members[&1].last_entry();
+    tokio::time::sleep(MINUTE * 3 / 4).await;
+    assert_eq!(world.group.members[&1].last_entry(), last);
+}
+
+#[tokio::test(start_paused = true)]
 async fn brief_session_outlasts_all_releases_and_loses_no_write() {
     let mut world = World::of(1, raft::Config::default()).await;
     let kv = world.client();

@@ -13,7 +13,7 @@ use macula_platform_storage::harness::node;
 use serde::de::IgnoredAny;
 
 use super::scripted::single;
-use crate::kv::command::{KvRejection, SessionHeader};
+use crate::kv::command::{KvCommandResult, KvRejection, SessionHeader};
 use crate::kv::compact_put::{CompactPut, put_command};
 use crate::kv::harness::{World, answered};
 use crate::kv::state::State;
@@ -167,6 +167,25 @@ async fn lone_put_is_compact_only_once_the_log_has_shared_entries() {
     assert!(matches!(lone_put().await, KvResponse::Put(_)));
     hold_feature(&world, 1);
     assert!(matches!(lone_put().await, KvResponse::Applied(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_of_a_batch_finds_no_value_near_the_quota_and_in_an_entry_of_its_own() {
+    let (world, kv) = single().await;
+    world.services[&1].limit_size(StoreSize { quota_kib: 64, ..StoreSize::default() });
+    kv.put("filler", vec![0; 60 << 10]).await.unwrap();
+    kv.put("key", "secret").await.unwrap();
+    let responses = async |count| {
+        let writes = KvRequest::Writes { commands: vec![compact("key"); count], group: None };
+        let response = answered(&world.services[&1], 50, writes).await;
+        let KvResponse::Batch(responses) = response else { panic!("{response:?}") };
+        responses
+    };
+
+    let separate = responses(1).await;
+    let [KvResponse::Applied(result)] = &separate[..] else { panic!("{separate:?}") };
+    assert!(matches!(decode(result), Ok(KvCommandResult::Done { found, .. }) if found.is_empty()));
+    assert!(matches!(responses(2).await[..], [KvResponse::Put(_), KvResponse::Put(_)]));
 }
 
 #[test]

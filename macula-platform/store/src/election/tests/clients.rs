@@ -225,6 +225,8 @@ async fn observer_reports_gap_when_leaders_may_be_missed() {
     let held = leadership(&mut candidacy).await;
     let last = kv.put("other", "x").await.unwrap();
     kv.compact(last).await.unwrap();
+    // A voter that has not applied the compaction still has the events.
+    nodes.world.group.all_applied(nodes.world.leader().await).await;
     let seen = late.next().await.unwrap();
     assert!(seen.has_gap && seen.leader.unwrap().token == held.token());
 }

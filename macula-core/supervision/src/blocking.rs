@@ -3,6 +3,7 @@
 //! Each thread notes the actor that it polls, which costs a few stores and no clock. A thread of its own samples the
 //! notes, so it works while all threads of a runtime are blocked.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -96,20 +97,22 @@ pub(super) fn as_actor<F: Future + Unpin>(
     })
 }
 
-/// Runs a future as the code of a task that has claimed the path of a child.
+/// Runs a future as the code of a task that has reserved the path of a child.
 pub(super) fn at_path<F: Future + Unpin>(
     path: &Path,
     mut future: F,
 ) -> impl Future<Output = F::Output> {
     poll_fn(move |context| {
-        let _claim = ClaimPoll(ACTIVITY.try_with(|thread| thread.begin_claim(path)).ok().flatten());
+        let _reservation = ReservationPoll(
+            ACTIVITY.try_with(|thread| thread.begin_reservation(path)).ok().flatten(),
+        );
         Pin::new(&mut future).poll(context)
     })
 }
 
-/// Returns the path that the task has claimed whose code calls this function.
-pub(super) fn current_claim() -> Option<Path> {
-    ACTIVITY.try_with(|thread| thread.claim.lock().clone()).ok().flatten()
+/// Returns the reserved path of the calling task.
+pub(super) fn current_reservation() -> Option<Path> {
+    ACTIVITY.try_with(|thread| thread.reservation.lock().clone()).ok().flatten()
 }
 
 /// Returns the number in ractor of the supervised actor whose code calls this function.
@@ -120,13 +123,18 @@ pub(super) fn current_actor() -> Option<u64> {
 /// Returns the time for which an actor has blocked its thread, as far as a [`BlockingDetector`] has seen it.
 pub(super) fn blocked_for(pid: u64) -> Duration {
     let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
-    let Some(thread) = threads.iter().find(|thread| thread.actor.load(Relaxed) == pid) else {
-        return Duration::ZERO;
-    };
+    let thread = threads.iter().find(|thread| thread.actor.load(Relaxed) == pid);
+    thread.map_or(Duration::ZERO, |thread| thread.blocked_for())
+}
 
-    let sampled = thread.sampled.lock();
-    let poll = sampled.as_ref().filter(|poll| poll.number == thread.polls.load(Relaxed));
-    SAMPLE_INTERVAL * poll.map_or(0, |poll| poll.intervals)
+/// Returns the reserved paths whose tasks block their threads, each with the time that a [`BlockingDetector`] has seen.
+pub(super) fn blocking_reservations() -> BTreeMap<Path, Duration> {
+    let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
+    let blocked = |thread: Arc<ThreadActivity>| {
+        let path = thread.reservation.lock().clone()?;
+        Some((path, thread.blocked_for()))
+    };
+    threads.into_iter().filter_map(blocked).filter(|(_, time)| !time.is_zero()).collect()
 }
 
 /// Runs a function that may block its thread without a report, as the job `name`.
@@ -178,12 +186,12 @@ impl Drop for ActorPoll {
     }
 }
 
-/// Poll of a task with a claim, with the path of the one within whose poll it runs.
-struct ClaimPoll(Option<Path>);
+/// Poll of a task with a reservation, with the path of the one within whose poll it runs.
+struct ReservationPoll(Option<Path>);
 
-impl Drop for ClaimPoll {
+impl Drop for ReservationPoll {
     fn drop(&mut self) {
-        ACTIVITY.try_with(|thread| *thread.claim.lock() = self.0.take()).ok();
+        ACTIVITY.try_with(|thread| *thread.reservation.lock() = self.0.take()).ok();
     }
 }
 
@@ -207,8 +215,8 @@ struct ThreadActivity {
     polls: AtomicU64,
     /// Number of the actor in ractor, or [`NO_ACTOR`].
     actor: AtomicU64,
-    /// Path that the task has claimed.
-    claim: Mutex<Option<Path>>,
+    /// Path that the task has reserved.
+    reservation: Mutex<Option<Path>>,
     job: Mutex<Option<Arc<str>>>,
     /// True while the job has a thread of its own.
     may_block: AtomicBool,
@@ -229,7 +237,7 @@ impl ThreadActivity {
         let activity = Arc::new(Self {
             polls: AtomicU64::new(0),
             actor: AtomicU64::new(NO_ACTOR),
-            claim: Mutex::default(),
+            reservation: Mutex::default(),
             job: Mutex::default(),
             may_block: AtomicBool::new(false),
             sampled: Mutex::default(),
@@ -243,13 +251,20 @@ impl ThreadActivity {
 
     fn is_polling(&self) -> bool {
         self.actor.load(Relaxed) != NO_ACTOR
-            || self.claim.lock().is_some()
+            || self.reservation.lock().is_some()
             || self.job.lock().is_some()
     }
 
-    /// Returns the path of the actor, or that of the claim.
+    /// Returns the path of the actor, or that of the reservation.
     fn path(&self) -> Option<Path> {
-        path_of(self.actor.load(Relaxed)).or_else(|| self.claim.lock().clone())
+        path_of(self.actor.load(Relaxed)).or_else(|| self.reservation.lock().clone())
+    }
+
+    /// Returns the time for which the samples have found the current poll.
+    fn blocked_for(&self) -> Duration {
+        let sampled = self.sampled.lock();
+        let poll = sampled.as_ref().filter(|poll| poll.number == self.polls.load(Relaxed));
+        SAMPLE_INTERVAL * poll.map_or(0, |poll| poll.intervals)
     }
 
     fn count_poll(&self) {
@@ -266,10 +281,10 @@ impl ThreadActivity {
         outer
     }
 
-    /// Notes the begin of a poll under a claim, and returns the path that was noted before.
-    fn begin_claim(&self, path: &Path) -> Option<Path> {
+    /// Notes the begin of a poll under a reservation, and returns the path that was noted before.
+    fn begin_reservation(&self, path: &Path) -> Option<Path> {
         self.count_poll();
-        self.claim.lock().replace(path.clone())
+        self.reservation.lock().replace(path.clone())
     }
 
     /// Notes the begin of a job's poll, and returns the job that was noted before.

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 
 use crate::path::Path;
 
-use super::blocking::{current_actor, current_claim};
+use super::blocking::{current_actor, current_reservation};
 use super::exit::ExitReason;
 use super::record::ChildRecord;
 
@@ -181,7 +181,7 @@ pub fn path_of(pid: u64) -> Option<Path> {
 /// Returns the path of the worker whose code calls this function.
 #[must_use]
 pub fn current_path() -> Option<Path> {
-    current_actor().and_then(path_of).or_else(current_claim)
+    current_actor().and_then(path_of).or_else(current_reservation)
 }
 
 /// Returns the records of the running actors at and below a path, in all trees and in no order.

@@ -260,7 +260,7 @@ pub use {
     handlers::{HandlerPermit, HandlerTasks},
     load::LoadSeries,
     ractor_features::{LocalMessage, PlainActor, selected_actor_impl},
-    supervisor::{ChildClaim, ObserverInternals, RunningTreeInternals, SupervisorInternals},
+    supervisor::{ObserverInternals, PathReservation, RunningTreeInternals, SupervisorInternals},
     watchdog::StopWatchdog,
     worker::{HandleInternals, RactorParts, WorkerLifecycle, background, catch_panic, watched},
 };

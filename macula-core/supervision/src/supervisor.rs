@@ -1,11 +1,11 @@
 //! Supervisors: how they are specified, started and administrated.
 
 mod actor;
-mod claim;
 mod handle;
 mod launch;
 mod machine;
 mod record;
+mod reservation;
 mod sample;
 mod tree;
 
@@ -29,10 +29,10 @@ use super::proto::{
 };
 use super::worker::work_of;
 
-pub use claim::ChildClaim;
 pub use handle::{StartedChild, SupervisorHandle};
 pub use launch::SupervisorInternals;
 pub(super) use record::SupervisorRecord;
+pub use reservation::PathReservation;
 pub use tree::{Observer, ObserverInternals, RunningTree, RunningTreeInternals, TreeNode};
 
 /// Decision of a supervisor's `init`.

@@ -584,6 +584,8 @@ impl Effects<EntityNode> for HostEffects {
 impl Drop for HostEffects {
     fn drop(&mut self) {
         *self.runtime.0.host.write() = None;
+        self.reports.close();
+
         let reports = std::mem::take(&mut *self.runtime.0.reports.lock());
         for kind in reports.into_keys() {
             self.record(KindReport {

@@ -228,13 +228,13 @@ impl Serialize for EntityAddress {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut buffer = [0; KIND_LEN_MAX + "/".len() + ID_LEN_MAX];
         let parts = [self.kind(), "/", self.id()];
-        let mut len = 0;
-        for (place, byte) in buffer.iter_mut().zip(parts.into_iter().flat_map(str::bytes)) {
-            *place = byte;
-            len += 1;
-        }
+        let len = parts.iter().map(|part| part.len()).sum();
+        let too_long = || ser::Error::custom("the address is too long");
+        let text = buffer.get_mut(..len).ok_or_else(too_long)?;
 
-        let (text, _unused) = buffer.split_at(len);
+        for (target, byte) in text.iter_mut().zip(parts.into_iter().flat_map(str::bytes)) {
+            *target = byte;
+        }
         serializer.serialize_str(str::from_utf8(text).map_err(ser::Error::custom)?)
     }
 }

@@ -170,6 +170,21 @@ pub enum Request<P> {
     },
 }
 
+impl<P> Request<P> {
+    /// Returns the child that the request names.
+    pub(crate) const fn target(&self) -> Option<&Target> {
+        match self {
+            Self::Terminate(target)
+            | Self::Restart(target)
+            | Self::Delete(target)
+            | Self::Retry(target)
+            | Self::RestartRunning(target)
+            | Self::WhichOne(target) => Some(target),
+            Self::Start(_) | Self::Which | Self::Count | Self::Reconfigure { .. } => None,
+        }
+    }
+}
+
 /// Action that a supervisor orders.
 #[derive(Debug, Clone)]
 pub enum Output<P> {

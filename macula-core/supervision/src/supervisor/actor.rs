@@ -23,9 +23,9 @@ use crate::proto::{
 };
 use crate::record::{Availability, ChildRecord};
 
-use super::claim::ChildClaims;
 use super::machine::SharedMachine;
 use super::record::{AdminEffect, ChildListing, PendingAdminRequests, SupervisorRecord};
+use super::reservation::PathReservations;
 
 /// Actor that runs the state machine of a supervisor.
 pub(super) type SupervisorActor = MachineActor<SharedMachine, SupervisorEffects, TokioClock>;
@@ -49,7 +49,7 @@ pub(super) struct SupervisorEffects {
     pub(super) record: Arc<SupervisorRecord>,
     pub(super) requests: Arc<PendingAdminRequests>,
     pub(super) children: BTreeMap<ChildKey, ChildEntry>,
-    pub(super) claims: Arc<ChildClaims>,
+    pub(super) reservations: Arc<PathReservations>,
     /// Receives the result of the first start of the children.
     pub(super) booted: Option<oneshot::Sender<Result<(), ExitReason>>>,
     /// Kind of the shutdown, once it has begun.
@@ -344,7 +344,7 @@ impl Effects<SharedMachine> for SupervisorEffects {
             Output::Ending => {
                 self.ending = Some(self.machine.0.lock().shutdown_kind());
                 self.record.state.lock().is_ending = true;
-                self.claims.revoke();
+                self.reservations.revoke();
             }
             Output::Finish(reason) => self.finish(reason),
         }
@@ -381,7 +381,7 @@ impl Drop for SupervisorEffects {
         // The guard is dropped only with the last child, when a kill can no longer be recognized.
         self.guard.end.record(self.guard.presumed_reason());
 
-        self.claims.revoke();
+        self.reservations.revoke();
         for child in self.children.values() {
             child.record.set_next_state(self.state_after_end(child));
             if let Some(running) = child.running.get() {

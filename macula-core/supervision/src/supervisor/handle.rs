@@ -1,7 +1,9 @@
 //! Stable handles to supervisors, with OTP's admin calls.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ractor::ActorCell;
 
@@ -18,8 +20,8 @@ use crate::proto::{AdminReply, ChildCounts, ChildInfo, ChildKey, Input, Request,
 use crate::record::{Availability, wait_for};
 use crate::stopping::DrainHold;
 
-use super::claim::ChildClaim;
 use super::record::{AdminEffect, SupervisorRecord};
+use super::reservation::PathReservation;
 
 /// Stable handle to a supervisor, which survives restarts.
 ///
@@ -105,11 +107,17 @@ impl SupervisorHandle {
     ///
     /// # Errors
     ///
-    /// [`AdminError::AlreadyStarted`] while another claim has the id, or an error if the supervisor is not running.
+    /// [`AdminError::AlreadyStarted`] while another reservation has the id, or an error if the supervisor is not running.
     #[doc(hidden)]
-    pub fn claim_child(&self, id: ChildId) -> Result<ChildClaim, AdminError> {
+    pub fn reserve_path(&self, id: ChildId) -> Result<PathReservation, AdminError> {
         let running = self.0.state.lock().running.clone().ok_or(AdminError::Unavailable)?;
-        running.claims.claim(id)
+        running.reservations.reserve(id)
+    }
+
+    /// Returns the tasks at reserved paths that block their threads, each with the time for which it has done so.
+    pub(super) fn blocking_tasks(&self) -> BTreeMap<Path, Duration> {
+        let running = self.0.state.lock().running.clone();
+        running.map(|running| running.reservations.blocking_tasks()).unwrap_or_default()
     }
 
     /// Waits until the supervisor has ended, and returns whether it will run again.
@@ -182,6 +190,10 @@ impl SupervisorHandle {
             return Err(AdminError::Refused(
                 "the supervisor takes this request after its children have started, and the caller is part of that start: send the request from `post_start`",
             ));
+        }
+
+        if let Some(Target::Id(id)) = request.target() {
+            running.reservations.request_child(id).await?;
         }
 
         let stops_caller = self.stops_caller(&request);

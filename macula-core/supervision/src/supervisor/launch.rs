@@ -26,9 +26,9 @@ use crate::proto::{ChildFate, GiveUpAction, Input, SupervisorSettings};
 use crate::record::{Availability, ChildRecord};
 
 use super::actor::{SupervisorActor, SupervisorEffects};
-use super::claim::ChildClaims;
 use super::machine::SharedMachine;
 use super::record::{ChildSpecs, PendingAdminRequests, RunningSupervisor, SupervisorRecord};
+use super::reservation::PathReservations;
 use super::{Init, RunningTree, Supervisor, SupervisorHandle};
 
 /// Maximum number of queued external requests to one supervisor.
@@ -248,7 +248,7 @@ impl StartChild for SupervisorLaunch {
         let inputs = InputQueue::new(REQUESTS_LEN_MAX);
         inputs.push_unbounded(Input::Boot);
         let requests = Arc::new(PendingAdminRequests::new());
-        let claims = Arc::new(ChildClaims::new(&guard));
+        let reservations = Arc::new(PathReservations::new(&guard));
         let (booted, boot) = oneshot::channel();
         let effects = SupervisorEffects {
             path,
@@ -258,7 +258,7 @@ impl StartChild for SupervisorLaunch {
             record: Arc::clone(&record),
             requests: Arc::clone(&requests),
             children: BTreeMap::new(),
-            claims: Arc::clone(&claims),
+            reservations: Arc::clone(&reservations),
             booted: Some(booted),
             ending: None,
             finished: false,
@@ -276,7 +276,7 @@ impl StartChild for SupervisorLaunch {
             let running = RunningSupervisor {
                 inputs: inputs.clone(),
                 requests,
-                claims,
+                reservations,
                 cell: cell.clone(),
                 runtime: tokio::runtime::Handle::current(),
             };

@@ -20,7 +20,7 @@ use crate::proto::{
 };
 use crate::record::{ChildRecord, ChildStatus};
 
-use super::claim::ChildClaims;
+use super::reservation::PathReservations;
 
 pub(super) struct SupervisorRecordState {
     pub(super) status: ChildStatus,
@@ -229,7 +229,7 @@ impl ChildSpecs {
 pub(super) struct RunningSupervisor {
     pub(super) inputs: InputQueue<Input<Launcher>>,
     pub(super) requests: Arc<PendingAdminRequests>,
-    pub(super) claims: Arc<ChildClaims>,
+    pub(super) reservations: Arc<PathReservations>,
     pub(super) cell: ActorCell,
     pub(super) runtime: tokio::runtime::Handle,
 }

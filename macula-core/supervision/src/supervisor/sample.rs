@@ -8,7 +8,9 @@ use crate::context::SharedTreeContext;
 use crate::load::{ActorLoad, LoadMeter};
 use crate::metrics::real;
 use crate::path::{ChildId, Path};
+use crate::record::WorkerLoad;
 
+use super::handle::SupervisorHandle;
 use super::record::ChildListing;
 
 /// Timeout for the response of one supervisor.
@@ -54,7 +56,18 @@ pub(super) async fn measure(
         };
         Some((path, load))
     });
-    loads.collect()
+
+    let task_loads = blocking_tasks(tree).map(|(path, blocked_for)| {
+        let load = ActorLoad {
+            mailbox_len: 0,
+            mailbox_capacity: 0,
+            messages: 0,
+            messages_per_s: 0.0,
+            busy_ms: Some(millis(blocked_for)),
+        };
+        (path, load)
+    });
+    loads.chain(task_loads).collect()
 }
 
 /// Takes a sample for the metrics.
@@ -79,7 +92,20 @@ pub(super) async fn update(tree: &SharedTreeContext, meter: &mut LoadMeter) {
             meter.add(label, path.clone(), record.status().incarnation, load);
         }
     }
+
+    for (path, blocked_for) in blocking_tasks(tree) {
+        let supervisor = path.parent().unwrap_or_default();
+        let label = shared_label(tree, &supervisor).unwrap_or(supervisor);
+        let load =
+            WorkerLoad { mailbox_len: 0, capacity: 0, handled: 0, busy_for: Some(blocked_for) };
+        meter.add(label.as_str(), path, 0, load);
+    }
     meter.end(is_complete);
+}
+
+/// Returns the tasks at reserved paths that block their threads. Such a task cannot start the child that would show its load.
+fn blocking_tasks(tree: &SharedTreeContext) -> impl Iterator<Item = (Path, Duration)> {
+    tree.supervisors().into_iter().flat_map(|record| SupervisorHandle(record).blocking_tasks())
 }
 
 async fn list(tree: &SharedTreeContext) -> TreeListing {

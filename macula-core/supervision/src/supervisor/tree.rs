@@ -428,6 +428,7 @@ impl TreeNode {
     pub const fn is_empty(&self) -> bool {
         false
     }
+
     /// Returns the node of a root, without its children.
     fn root(handle: &SupervisorHandle) -> Self {
         let is_up = handle.presence() == Availability::Up;
@@ -439,6 +440,23 @@ impl TreeNode {
             strategy: None,
             dynamic: false,
             incarnation: handle.incarnation(),
+            restarts: 0,
+            last_exit: None,
+            up_ms: None,
+            children: Vec::new(),
+        }
+    }
+
+    /// Returns the node of a task that has reserved its path.
+    const fn task(path: Path) -> Self {
+        Self {
+            path,
+            kind: ChildKind::Worker,
+            state: ChildState::Running,
+            restart: Restart::Permanent,
+            strategy: None,
+            dynamic: false,
+            incarnation: 0,
             restarts: 0,
             last_exit: None,
             up_ms: None,
@@ -478,6 +496,9 @@ impl TreeNode {
                     ChildKind::Worker => child,
                 });
             }
+
+            // A task that blocks its thread cannot start the child that would show it.
+            children.extend(supervisor.blocking_tasks().into_keys().map(Self::task));
 
             let strategy = (!supervisor.is_dynamic()).then_some(flags.strategy);
             Self { strategy, dynamic: supervisor.is_dynamic(), children, ..self }

@@ -15,12 +15,13 @@ use crate::proto::{Input, host};
 #[derive(Debug)]
 pub(super) struct ActorReports {
     state: Mutex<State>,
-    host: InputQueue<Input>,
     pub(super) stalls: Arc<ProgramStalls>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
+    /// Inbox of the host, until the host ends.
+    host: Option<InputQueue<Input>>,
     /// Events that the host has not received. The number of entities limits them.
     events: Vec<host::Input>,
     /// Number of the [`TurnReport`]s that exist.
@@ -37,7 +38,14 @@ pub(super) struct TurnReport {
 
 impl ActorReports {
     pub(super) fn new(host: InputQueue<Input>, stalls: Arc<ProgramStalls>) -> Self {
-        Self { state: Mutex::default(), host, stalls }
+        let state = State { host: Some(host), events: Vec::new(), open_turns: 0 };
+        Self { state: Mutex::new(state), stalls }
+    }
+
+    /// Releases the inbox of a host that has ended. A blocked handler would otherwise keep the calls in it from failing.
+    pub(super) fn close(&self) {
+        let host = self.state.lock().host.take();
+        drop(host);
     }
 
     /// Notes that an actor gets a turn.
@@ -50,16 +58,20 @@ impl ActorReports {
     pub(super) fn send(&self, event: host::Input) {
         let mut state = self.state.lock();
         state.events.push(event);
-        self.flush(&mut state);
+        state.flush();
     }
+}
 
+impl State {
     /// Passes the events to the host. The lock of the state keeps them in order.
-    fn flush(&self, state: &mut State) {
+    fn flush(&mut self) {
+        let Some(host) = &self.host else { return self.events.clear() };
+
         // A lone event leaves the buffer here, for the next one.
-        if state.events.len() > 1 {
-            self.host.push_unbounded(Input::Batch(std::mem::take(&mut state.events)));
-        } else if let Some(event) = state.events.pop() {
-            self.host.push_unbounded(Input::Host(event));
+        if self.events.len() > 1 {
+            host.push_unbounded(Input::Batch(std::mem::take(&mut self.events)));
+        } else if let Some(event) = self.events.pop() {
+            host.push_unbounded(Input::Host(event));
         }
     }
 }
@@ -86,7 +98,7 @@ impl Drop for TurnReport {
         let mut state = self.reports.state.lock();
         state.open_turns -= 1;
         if self.is_sender {
-            self.reports.flush(&mut state);
+            state.flush();
         }
     }
 }

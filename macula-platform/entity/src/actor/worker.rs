@@ -1,9 +1,10 @@
 //! Task that runs the turns of one entity, and the child that it starts in the supervisor of its kind.
 //!
 //! A child takes ten times the memory of a task, and most entities never need one. So an entity begins as a task that has
-//! [claimed](ChildClaim) its path. The entity becomes a child with its first turn that crashes or is slow, and stays one until it
-//! leaves memory. The child takes over that turn. So the supervisor reports each crash and decides about each restart, and an
-//! operator finds a handler that hangs in the tree. To the host, both are the *actor* of the entity.
+//! [reserved](PathReservation) its path. The entity becomes a child with its first turn that crashes or is slow, or when a request
+//! to the supervisor names it, and stays one until it leaves memory. The child takes over the running turn. So the supervisor reports
+//! each crash and decides about each restart, and an operator finds a handler that hangs in the tree. To the host, both are the
+//! *actor* of the entity.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -14,13 +15,14 @@ use std::time::Duration;
 use macula_core::backoff::exponential_delay;
 use macula_core::path::ChildId;
 use macula_core::supervision::{
-    AdminError, ChildClaim, ChildKey, ChildSpec, ExitReason, Handle, LocalMessage, PlainActor,
+    AdminError, ChildKey, ChildSpec, ExitReason, Handle, LocalMessage, PathReservation, PlainActor,
     Shutdown, StartedChild, Worker, impl_actor,
 };
 use parking_lot::Mutex;
 use ractor::{ActorProcessingErr, ActorRef};
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::handler::{EntityActor, EntityActorState, GivenTurn, TurnFuture};
 use crate::address::EntityAddressInternals as _;
@@ -59,6 +61,14 @@ struct EntityTask {
 }
 
 struct EntityChild(Arc<EntityActor>);
+
+/// Reason why the task of an entity starts its child.
+enum ChildNeed {
+    /// A turn is slow or has crashed, or a request has named the entity meanwhile.
+    Turn(TurnFuture),
+    /// A request has named the idle entity.
+    Request,
+}
 
 enum ChildTurn {
     New(GivenTurn),
@@ -100,44 +110,66 @@ impl EntityTask {
     /// Runs the entity until the host or the supervisor ends it. The rare steps are boxed, so that an idle entity has no memory
     /// for them.
     async fn run(self, mut stop: oneshot::Receiver<()>) {
-        let claim = tokio::select! {
+        let reservation = tokio::select! {
             biased;
             _ = &mut stop => return,
-            claim = Box::pin(self.claim_path()) => claim,
+            reservation = Box::pin(self.reserve_path()) => reservation,
         };
         self.actor.report(ActorEvent::Started);
 
-        // This is dropped before the claim, so no handler of the entity's next activation runs beside one of these.
-        let turns = pin!(self.run_quick_turns());
-        let turn = tokio::select! {
+        // This is dropped before the reservation, so no handler of the entity's next activation runs beside one of these.
+        let turns = pin!(self.run_quick_turns(&reservation));
+        let ended = tokio::select! {
             biased;
             _ = &mut stop => return,
-            ended = claim.run(turns) => ended.unwrap_or_else(|reason| crashed_turn(reason.into())),
+            ended = reservation.run(turns) => ended,
         };
-        Box::pin(self.run_as_child(&claim, turn, &mut stop)).await;
+
+        let need = match ended {
+            Ok(need) => need,
+            Err(ExitReason::Shutdown) => return self.report_end(stopped()),
+            Err(panic) => ChildNeed::Turn(crashed_turn(panic.into())),
+        };
+        Box::pin(self.run_as_child(&reservation, need, &mut stop)).await;
     }
 
-    async fn claim_path(&self) -> ChildClaim {
+    async fn reserve_path(&self) -> PathReservation {
         let mut failures = 0;
         loop {
             // The task of the entity's last activation may still be there.
-            match self.actor.kind.supervisor.claim_child(self.child_id.clone()) {
-                Ok(claim) => return claim,
-                Err(error) => self.back_off(&mut failures, error).await,
+            let error = match self.actor.kind.supervisor.reserve_path(self.child_id.clone()) {
+                Ok(reservation) => return reservation,
+                Err(error) => error,
+            };
+
+            failures += 1;
+            if failures == START_FAILURES_MAX {
+                self.actor.report(ActorEvent::StartFailed(error.to_string()));
             }
+            back_off(failures).await;
         }
     }
 
-    /// Runs turns, and returns the first one that is slow or exceeds its time limit.
-    async fn run_quick_turns(&self) -> TurnFuture {
+    /// Runs turns until the entity needs its child.
+    async fn run_quick_turns(&self, reservation: &PathReservation) -> ChildNeed {
         let mut state = None;
+        let mut requested = pin!(reservation.child_requested());
         loop {
-            let given = self.slot.take().await;
+            let given = tokio::select! {
+                biased;
+                () = &mut requested => return ChildNeed::Request,
+                given = self.slot.take() => given,
+            };
+
             let mut turn = self.actor.begin(given, state.take());
-            match timeout(SLOW_TURN_MIN, &mut turn).await {
-                Ok(Ok(next)) => state = Some(next),
-                Ok(Err(error)) => return crashed_turn(error),
-                Err(_elapsed) => return turn,
+            tokio::select! {
+                biased;
+                ended = &mut turn => match ended {
+                    Ok(next) => state = Some(next),
+                    Err(error) => return ChildNeed::Turn(crashed_turn(error)),
+                },
+                () = sleep(SLOW_TURN_MIN) => return ChildNeed::Turn(turn),
+                () = &mut requested => return ChildNeed::Turn(turn),
             }
         }
     }
@@ -145,21 +177,25 @@ impl EntityTask {
     /// Starts the child, and gives it a turn that has begun, and all later ones.
     async fn run_as_child(
         &self,
-        claim: &ChildClaim,
-        turn: TurnFuture,
+        reservation: &PathReservation,
+        need: ChildNeed,
         stop: &mut oneshot::Receiver<()>,
     ) {
         let actor = Arc::clone(&self.actor);
         let worker = Worker::unnamed(move || (EntityChild(Arc::clone(&actor)), ()));
         let (spec, child) = worker.id(self.child_id.clone()).shutdown(Shutdown::Brutal).split();
-        let Some(key) = self.start_child(claim, spec, stop).await else {
-            self.actor.report(ActorEvent::Stopped(ExitReason::Shutdown.to_string()));
-            return self.actor.report(ActorEvent::Gone);
+        let key = match self.start_child(reservation, spec, stop).await {
+            Ok(key) => key,
+            Err(end) => return self.report_end(end),
         };
 
-        // The turn may end this incarnation at once, and the report of that exit must not be missed.
+        // The turn or a request may end this incarnation at once, and the report of that exit must not be missed.
         let incarnation = child.incarnation();
-        drop(child.cast(ChildTurn::Begun(turn)));
+        if let ChildNeed::Turn(turn) = need {
+            give(&child, ChildTurn::Begun(turn));
+        }
+        reservation.note_child();
+
         tokio::select! {
             biased;
             _ = stop => self.terminate_child(key).await,
@@ -168,38 +204,41 @@ impl EntityTask {
         }
     }
 
-    /// Adds the child to its supervisor. Returns `None` if the supervisor or the host ends the entity first.
+    /// Adds the child to its supervisor. Otherwise returns the event with which the entity ends.
     async fn start_child(
         &self,
-        claim: &ChildClaim,
+        reservation: &PathReservation,
         spec: ChildSpec,
         stop: &mut oneshot::Receiver<()>,
-    ) -> Option<ChildKey> {
+    ) -> Result<ChildKey, ActorEvent> {
         let mut failures = 0;
-        while !claim.is_revoked() && stop.try_recv() == Err(oneshot::error::TryRecvError::Empty) {
+        while !reservation.is_revoked() && stop.try_recv() == Err(TryRecvError::Empty) {
             let error = match self.actor.kind.supervisor.start_child(spec.clone()).await {
-                Ok(StartedChild::Running { key, .. }) => return Some(key),
+                Ok(StartedChild::Running { key, .. }) => return Ok(key),
                 Ok(StartedChild::Ignored) => AdminError::Unavailable,
                 Err(error) => error,
             };
-            self.back_off(&mut failures, error).await;
+
+            // No task polls the begun turn meanwhile, so not even its time limit would end it.
+            failures += 1;
+            if failures == START_FAILURES_MAX {
+                return Err(ActorEvent::Exited(format!("its supervisor has refused it: {error}")));
+            }
+            back_off(failures).await;
         }
-        None
+        Err(stopped())
     }
 
-    /// Counts a refusal of the supervisor, and waits until the next attempt.
-    async fn back_off(&self, failures: &mut u32, error: AdminError) {
-        *failures += 1;
-        if *failures == START_FAILURES_MAX {
-            self.actor.report(ActorEvent::StartFailed(error.to_string()));
-        }
-        sleep(exponential_delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, *failures)).await;
+    /// Reports an end of the actor that no restart follows.
+    fn report_end(&self, end: ActorEvent) {
+        self.actor.report(end);
+        self.actor.report(ActorEvent::Gone);
     }
 
     async fn forward_turns(&self, child: &Handle<ChildTurn>) -> Infallible {
         loop {
             let given = self.slot.take().await;
-            drop(child.cast(ChildTurn::New(given)));
+            give(child, ChildTurn::New(given));
         }
     }
 
@@ -224,12 +263,26 @@ impl EntityTask {
         }
     }
 
-    /// Removes the child. The claim keeps the supervisor from restarting, so the key cannot be that of another child.
+    /// Removes the child. The reservation keeps the supervisor from restarting, so the key cannot be that of another child.
     async fn terminate_child(&self, key: ChildKey) {
         while self.actor.kind.supervisor.terminate_child(key).await == Err(AdminError::Busy) {
             sleep(RETRY_DELAY_MIN).await;
         }
     }
+}
+
+/// Waits until a refused request to the supervisor is repeated.
+async fn back_off(failures: u32) {
+    sleep(exponential_delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, failures)).await;
+}
+
+/// Gives the child a turn. A child that does not take it has exited, and the report of that exit fails the turn.
+fn give(child: &Handle<ChildTurn>, turn: ChildTurn) {
+    drop(child.cast(turn));
+}
+
+fn stopped() -> ActorEvent {
+    ActorEvent::Stopped(ExitReason::Shutdown.to_string())
 }
 
 /// Returns a turn that repeats a crash, so that the supervisor sees its reason.

@@ -90,6 +90,31 @@ async fn operator_kills_a_handler_that_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn operator_kills_or_restarts_a_healthy_entity_by_its_path() {
+    let cluster = AccountCluster::of(1).await;
+    for id in ["killed", "restarted"] {
+        call(&cluster.caller, id, AccountOp::Append(1)).await.unwrap();
+    }
+    assert!(children(&cluster).await.is_empty());
+
+    supervisor(&cluster).kill_child("killed").await.unwrap();
+    supervisor(&cluster).restart_running("restarted").await.unwrap();
+    sleep(secs(1)).await;
+    assert_eq!(cluster.instances(), 0);
+    for id in ["killed", "restarted"] {
+        assert_eq!(call(&cluster.caller, id, AccountOp::Append(2)).await, Ok((2, Some(2))));
+    }
+
+    let kill = async {
+        handler_runs(&cluster).await;
+        supervisor(&cluster).kill_child("a").await.unwrap();
+    };
+    let running = call(&cluster.caller, "a", slow(400, AccountOp::Append(1)));
+    let (result, ()) = tokio::join!(running, kill);
+    assert_eq!(result, Err(Error::Failed("the actor of account/a has ended: killed".to_owned())));
+}
+
+#[tokio::test(start_paused = true)]
 async fn restart_of_a_kind_drops_all_its_handlers_first() {
     let cluster = AccountCluster::of(1).await;
     call(&cluster.caller, "idle", AccountOp::Read).await.unwrap();

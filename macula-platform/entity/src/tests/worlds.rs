@@ -66,7 +66,7 @@ async fn client(
             _ if only_reads => AccountOp::Read,
             0..=7 => AccountOp::Read,
             8..=10 => AccountOp::Append(token),
-            11 => AccountOp::Slow(rng.gen_range(200), Box::new(AccountOp::Append(token))),
+            11 => AccountOp::Slow(rng.gen_range(700), Box::new(AccountOp::Append(token))),
             12..=15 => {
                 AccountOp::Transfer { token, to: rng.gen_range(ACCOUNTS).to_string(), amount: 7 }
             }

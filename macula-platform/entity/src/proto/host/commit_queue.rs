@@ -14,6 +14,7 @@ use super::shards::OwnedShards;
 use crate::address::ShardId;
 use crate::draft::SealedChanges;
 use crate::draft::space::StoreSpace;
+use crate::error::EntityStoreError;
 use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX};
 use crate::rows;
 use crate::rows::projection::ChangeMark;
@@ -140,10 +141,15 @@ impl CommitQueue {
     }
 
     /// Removes a commit whose result has come.
-    pub(super) fn finish(&mut self, now: Instant, number: u64) -> Option<GroupCommit> {
+    pub(super) fn finish(
+        &mut self,
+        now: Instant,
+        number: u64,
+        result: &Result<(), EntityStoreError>,
+    ) -> Option<GroupCommit> {
         let SentCommit { group, sent_at } = self.in_flight.remove(&number)?;
         self.sending -= group.entities.len();
-        self.window.note_end(now, sent_at);
+        self.window.note_end(now, sent_at, result);
         Some(group)
     }
 

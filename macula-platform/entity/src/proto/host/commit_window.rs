@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use crate::error::EntityStoreError;
 use crate::limits::COMMIT_ROWS_MAX;
 
 /// Time from which a commit is long. A commit that was expected to be short delays the next one by at most this time.
@@ -49,9 +50,17 @@ impl CommitWindow {
         self.is_serial = is_serial;
     }
 
-    pub(super) fn note_end(&mut self, now: Instant, sent_at: Instant) {
+    pub(super) fn note_end(
+        &mut self,
+        now: Instant,
+        sent_at: Instant,
+        result: &Result<(), EntityStoreError>,
+    ) {
+        // A failure may come at once, however distant the store is.
+        let is_short = result.is_ok() && now < sent_at + LONG_COMMIT_MIN;
+
         self.ended.retain(|commit| now < commit.at + COMMIT_DELAY_MAX);
-        self.ended.push_front(EndedCommit { at: now, is_short: now < sent_at + LONG_COMMIT_MIN });
+        self.ended.push_front(EndedCommit { at: now, is_short });
         self.ended.truncate(COMMITS_MAX);
     }
 

@@ -150,7 +150,7 @@ impl ShardHost {
         number: u64,
         result: Result<(), EntityStoreError>,
     ) {
-        let Some(group) = self.commits.finish(now, number) else {
+        let Some(group) = self.commits.finish(now, number, &result) else {
             debug_assert!(false, "the commit {number} has ended, and is not in flight");
             return;
         };

@@ -44,9 +44,15 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time that a received long body waits for memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum time for the transfer of a long body. Its stream notices a silent peer much earlier, so this limit only has to
-/// end a transfer that the peer drags out. At 4 Mbit/s, it suffices for all bodies of 1 MiB that a connection admits.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum time that a long body waits for a stream. The body states its remaining TTL, which this wait must not prolong much.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Lowest rate of a long body, in bytes per second. Its stream notices a silent peer much earlier, so this limit only has to
+/// end a transfer that the peer drags out.
+const TRANSFER_RATE_MIN: u64 = 8 << 10;
+
+/// Maximum time for the transfer of any body.
+const TRANSFER_TIMEOUT_MAX: Duration = Duration::from_mins(10);
 
 /// A frame for a peer.
 #[derive(derive_more::Debug)]
@@ -83,7 +89,13 @@ pub async fn read_long_body(
 ) -> Option<(Bytes, MemoryPermit)> {
     let BulkHeader { len } = from_body(&header.body, link.limits()).ok()?;
     let read = body.read((len, len_max), link.memory(), (MemoryPurpose::Message, MEMORY_TIMEOUT));
-    tokio::time::timeout(TRANSFER_TIMEOUT, read).await.ok()?.ok()
+    tokio::time::timeout(transfer_timeout(len), read).await.ok()?.ok()
+}
+
+/// Returns the time in which a body of `len` bytes has to get its memory and arrive.
+fn transfer_timeout(len: u64) -> Duration {
+    let sending = Duration::from_secs(len / TRANSFER_RATE_MIN);
+    (MEMORY_TIMEOUT + sending).min(TRANSFER_TIMEOUT_MAX)
 }
 
 impl OutgoingFrame {
@@ -111,17 +123,20 @@ impl OutgoingFrame {
 
     /// Sends the body on a stream of its own, and keeps `transfer` until the peer has the body.
     async fn send_long(self, in_flight: ConnectionGuard, transfer: BodyTransfer) {
-        let deadline = (TokioClock.now() + TRANSFER_TIMEOUT).into();
+        let Ok(Some(_permit)) = tokio::time::timeout(STREAM_TIMEOUT, transfer.permit()).await
+        else {
+            return (self.unsent)();
+        };
+
         let link = in_flight.link();
         let header = BulkHeader { len: u64::try_from(self.body.len()).unwrap_or(u64::MAX) };
+        let deadline = (TokioClock.now() + transfer_timeout(header.len)).into();
         let head = (self.kind, HeaderFlags::default(), self.id);
         let sending = async {
-            let permit = transfer.permit().await?;
             let stream = link.bulks().open().await.ok()?;
-            let body = stream.send_tracked(head, &header, self.body, link.limits()).await.ok()?;
-            Some((permit, body))
+            stream.send_tracked(head, &header, self.body, link.limits()).await.ok()
         };
-        let Ok(Some((_permit, body))) = tokio::time::timeout_at(deadline, sending).await else {
+        let Ok(Some(body)) = tokio::time::timeout_at(deadline, sending).await else {
             return (self.unsent)();
         };
 

@@ -260,8 +260,11 @@ fn lane(message: &SessionMessage) -> Lane {
 /// Returns the identity of a message that can be long, and that is repeated until it has arrived.
 fn content(session: SessionId, message: &SessionMessage) -> Option<ContentKey> {
     match message {
-        // A long message is alone in its batch, so the first position identifies it.
-        SessionMessage::Batch(batch) => Some(ContentKey::of((session, batch.flow, batch.first))),
+        // A repeated batch may have further entries, and is then no copy.
+        SessionMessage::Batch(batch) => {
+            let count: usize = batch.entries.iter().map(|entry| entry.count()).sum();
+            Some(ContentKey::of((session, batch.flow, batch.first, count)))
+        }
         SessionMessage::TreeMessage {
             tree,
             message: PlumtreeMessage::Gossip { sequence, .. },

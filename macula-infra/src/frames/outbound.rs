@@ -59,8 +59,12 @@ impl OutboundFrames {
 
         let (responder, response) = oneshot::channel();
         let id = self.expect(responder)?;
+        if lane.send((REQUEST, HeaderFlags::default(), id), &request).is_err() {
+            self.0.lock().pending.remove(&id);
+            return None;
+        }
+
         let _pending = PendingFrame { frames: self, lane, id };
-        lane.send((REQUEST, HeaderFlags::default(), id), &request).ok()?;
         response.await.ok()
     }
 

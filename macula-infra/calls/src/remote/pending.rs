@@ -6,7 +6,8 @@
 //! # Invariants
 //!
 //! - Ids grow, and are assigned under the lock. So the requests since some moment are a range of the table.
-//! - Each waiting caller has a queue of its runtime, whose timer fires at the caller's deadline or before.
+//! - Each waiting caller has a queue of its runtime, whose timer fires at the caller's deadline or before. As for any timer of
+//!   Tokio, that runtime has to outlast the call.
 //! - `sorted` has exactly the waiting callers of the queue's runtime whose ids are below `unsorted_from`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -82,7 +83,7 @@ struct DeadlineQueue {
 struct DeadlineTimer {
     fires_at: Instant,
     /// Closed once the task has ended, for example with its runtime.
-    task: oneshot::Sender<()>,
+    stop: oneshot::Sender<()>,
 }
 
 /// Result of a timer that has fired.
@@ -154,7 +155,7 @@ impl PendingRequests {
             Some(queue) => queue.timer = start_timer(),
             None => {
                 // A program may create a runtime for each of its calls.
-                self.queues.retain(|queue| !queue.timer.task.is_closed());
+                self.queues.retain(|queue| !queue.timer.stop.is_closed());
                 let sorted = BTreeSet::new();
                 let timer = start_timer();
                 self.queues.push(DeadlineQueue { runtime, sorted, unsorted_from: id, timer });
@@ -193,7 +194,10 @@ impl DeadlineTimer {
     /// Starts the task on `runtime`, which has to be the current one.
     fn start(requests: Weak<Mutex<PendingRequests>>, runtime: runtime::Id, at: Instant) -> Self {
         debug_assert_eq!(Handle::current().id(), runtime);
-        let (task, stopped) = oneshot::channel();
+        let (stop, stopped) = oneshot::channel();
+
+        // A runtime without timers panics here. In the task, that panic would leave the callers without a timeout.
+        drop(tokio::time::sleep(Duration::ZERO));
 
         // The caller may block its thread next, and other callers depend on the task.
         spawn_stealable(async move {
@@ -203,7 +207,7 @@ impl DeadlineTimer {
                 () = Self::run(requests, runtime, at) => {}
             }
         });
-        Self { fires_at: at, task }
+        Self { fires_at: at, stop }
     }
 
     async fn run(requests: Weak<Mutex<PendingRequests>>, runtime: runtime::Id, first_at: Instant) {

@@ -141,11 +141,12 @@ impl Calls {
     async fn on_bulk_response(&self, link: &PeerConnection, about: &Frame, body: BodyReader) {
         // The caller stays in the table, because its deadline still applies.
         let caller_gone = CancellationToken::new();
-        let timeout = self.outbound.lock().caller_mut(about.id).map(|caller| {
+        let timeout = {
+            let mut outbound = self.outbound.lock();
+            let Some(caller) = outbound.caller_mut(about.id) else { return };
             caller.body_reader = Some(caller_gone.clone().drop_guard());
             caller.timeout
-        });
-        let Some(timeout) = timeout else { return };
+        };
 
         let response = match from_body::<BulkReply>(&about.body, link.limits()) {
             Ok(BulkReply { bulk_len }) => tokio::select! {

@@ -18,6 +18,9 @@ use crate::link::ConnId;
 /// Maximum number of long bodies of all connections. The connections have fair shares, so a slow one stops no other.
 const BODIES_MAX: usize = 256;
 
+/// Maximum number of bodies in transit on a connection. Its other streams stay free for the long bodies of calls.
+const STREAMS_MAX: usize = BULKS_MAX / 2;
+
 /// Identity of a message that its protocol may repeat. The copies need not be equal in each byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContentKey(u64);
@@ -77,7 +80,7 @@ impl Default for BodyTransfers {
 
 impl Default for ConnectionTransfers {
     fn default() -> Self {
-        Self { contents: BTreeSet::new(), streams: Arc::new(Semaphore::new(BULKS_MAX)) }
+        Self { contents: BTreeSet::new(), streams: Arc::new(Semaphore::new(STREAMS_MAX)) }
     }
 }
 

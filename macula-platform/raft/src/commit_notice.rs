@@ -96,8 +96,12 @@ impl NoticeDemand {
 
     fn on_told(&mut self, progress: FollowerProgress) {
         let applicable = progress.applicable();
-        self.awaited.take_if(|awaited| Some(*awaited) <= applicable);
-        self.withheld.take_if(|withheld| withheld.applicable() <= applicable);
+        if self.awaited <= applicable {
+            self.awaited = None;
+        }
+        if self.withheld.is_some_and(|withheld| withheld.applicable() <= applicable) {
+            self.withheld = None;
+        }
     }
 }
 
@@ -157,6 +161,10 @@ impl CommitNotifier {
     /// Records a notice that is not sent. The next request with the same commit index is then a heartbeat.
     pub(super) const fn skip(&mut self, progress: FollowerProgress) {
         self.progress = Some(progress);
+
+        // The series of notices has ended, so the next one says nothing about the entries that follow it.
+        self.waits = false;
+        self.closely_followed = 0;
     }
 
     /// Cancels the pending notice before another request, whose result is not known yet.

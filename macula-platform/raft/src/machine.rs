@@ -182,9 +182,11 @@ impl<R: ReplicatedState> StateMachineStore<R> {
     /// Returns true if something on this member waits for one of these entries. The member itself waits for a new leader's
     /// first entry, and for a change of the members.
     pub(super) fn awaits_any(&self, entries: &[RaftEntry]) -> bool {
-        let state = self.state();
+        // A long apply must not delay the frames of the leader, and a needless notice does no harm.
+        let Some(applied) = self.0.state.try_read() else { return true };
+
         entries.iter().any(|entry| match &entry.payload {
-            EntryPayload::Normal(command) => state.is_awaited(&command.0),
+            EntryPayload::Normal(command) => applied.state.is_awaited(&command.0),
             EntryPayload::Blank | EntryPayload::Membership(_) => true,
         })
     }

@@ -237,7 +237,7 @@ impl RaftPeerClientFactory {
         }
     }
 
-    /// Handles such a request of a follower. Only a member to which this one has sent entries is heard.
+    /// Handles the request of a follower for a notice. Only a member to which this one has sent entries is heard.
     pub(super) async fn on_notice_requested(&self, follower: MemberId, index: u64) {
         let on_awaited = |traffic: &mut Traffic| traffic.notices.on_awaited(index);
         let due = self.traffic.lock().get_mut(&follower).and_then(on_awaited);
@@ -307,8 +307,8 @@ impl RaftPeerClient {
         frames::write_append(head, request)
     }
 
-    /// Sends entries or a heartbeat in a frame, and in a call if the frame gets no response. A member may get the same
-    /// entries any number of times. The timeout is extended as for a [request](Self::request).
+    /// Sends entries or a heartbeat in a frame, and in a call if the frame is declined or cannot be sent. A member may get
+    /// the same entries any number of times. The timeout is extended as for a [request](Self::request).
     async fn exchange(
         &self,
         request: AppendEntriesRequest<Types>,
@@ -339,10 +339,12 @@ impl RaftPeerClient {
             return;
         }
 
-        let post = |frame: Vec<u8>| self.network.call.post_frame(node, &frame);
-        if !self.frame(&notice).is_some_and(post) {
-            drop(Box::pin(self.append(notice)).await);
+        if let Some(frame) = self.frame(&notice)
+            && self.network.call.post_frame(node, &frame)
+        {
+            return;
         }
+        drop(Box::pin(self.append(notice)).await);
     }
 
     /// Reads or changes the traffic to this member.

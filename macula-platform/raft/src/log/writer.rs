@@ -3,7 +3,7 @@
 //! The writer has a thread of its own, so a write wakes one thread on its way to the disk, and one on its way back.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use macula_platform_storage::media::{Pause, StoreError};
@@ -80,11 +80,40 @@ pub(super) fn start(
         return Ok(());
     }
 
-    let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
-    match thread.spawn(move || runtime.block_on(run(WriterHost::Thread, log, writes))) {
+    // The thread would keep the locks of the files beyond the end of the runtime, so a task of the runtime closes them.
+    let mut closer = LogCloser(Arc::downgrade(&log));
+    let (running, ended) = oneshot::channel::<()>();
+    runtime.spawn(async move {
+        ended.await.ok();
+        closer.disarm();
+    });
+
+    let write = move || {
+        let _running = running;
+        runtime.block_on(run(WriterHost::Thread, log, writes));
+    };
+    match std::thread::Builder::new().name(THREAD_NAME.to_owned()).spawn(write) {
         Ok(_detached) => Ok(()),
         Err(error) => {
             Err(StoreError::Io { file: FILE, why: format!("cannot start its thread: {error}") })
+        }
+    }
+}
+
+/// Closes the files of a log when it is dropped.
+struct LogCloser(Weak<SharedLog>);
+
+impl LogCloser {
+    fn disarm(&mut self) {
+        self.0 = Weak::new();
+    }
+}
+
+impl Drop for LogCloser {
+    fn drop(&mut self) {
+        if let Some(log) = self.0.upgrade() {
+            log.give_up();
+            log.close();
         }
     }
 }

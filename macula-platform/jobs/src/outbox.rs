@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Jobs of one queue that are not sent yet. An outbox exists while a task sends them.
 pub(crate) type JobOutbox = VecDeque<UnsentJob>;
 
-/// Queue, and the runtime of its producers. A runtime that is blocked or ends affects only its own jobs.
+/// Queue, and the runtime of its producers. A runtime that is blocked, is not driven, or ends affects only its own jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct JobOutboxKey {
     to: EntityAddress,

@@ -574,6 +574,7 @@ impl QueueOwner {
             Request::Pull(pull) => Some(self.standby.note_pull(txn, pull, now)),
             _ => None,
         };
+        self.standby.note_arrival(rivals.map(|rivals| rivals.arrival));
         self.standby.expire(txn, now);
 
         let mut operation = QueueOperation::begin(txn, request, open.is_call, now)?;
@@ -586,7 +587,7 @@ impl QueueOwner {
     /// Ends a request: plans its wakes and the reminder, emits its commit, and caches the record for the next request.
     fn commit(&mut self, open: OpenQueueRequest, reply: Bytes) -> Result<(), Error> {
         let (mut txn, cache) = open.runner.finish();
-        standby::offer_startable(&mut txn);
+        self.standby.offer_startable(&mut txn);
         if open.is_pull {
             self.standby.note_parking(&txn.wakes);
         }

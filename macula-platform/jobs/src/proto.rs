@@ -306,6 +306,11 @@ impl JobPuller {
         self.has_claims() || awaits_first_reply
     }
 
+    /// Returns true if the worker stops, and only has to tell the owner.
+    fn is_leaving(&self) -> bool {
+        self.phase == PullerPhase::Stopping && !self.may_have_claims()
+    }
+
     fn stop(&mut self, now: Instant) {
         self.phase = PullerPhase::Stopping;
         self.cancel_all("its worker stops");
@@ -320,7 +325,11 @@ impl JobPuller {
             return self.outputs.push_back(Output::Stopped);
         }
 
-        // The last pull gives back what a waiting one has got, and needs no reply for that. An older pull without a reply has
+        if self.has_pull_in_flight() && self.needs_pull(now) {
+            self.pull_by(now);
+        }
+
+        // The last pull gives back what an earlier one has got, and needs no reply for that. An older pull without a reply has
         // become too stale for jobs, or its owner is out of reach.
         let given_back_by = self.unanswered_since.map_or(now, |since| since + GIVE_BACK_TIMEOUT);
         let leave_at = given_back_by.max(now + LEAVE_TIMEOUT);
@@ -341,7 +350,10 @@ impl JobPuller {
         match self.progress {
             PullProgress::Undeclared => false,
             PullProgress::Unused => has_slots,
-            PullProgress::InFlight(sent) if sent.wait.is_zero() => false,
+            // A worker that leaves awaits no reply, so its last pull has to give back what this one gets.
+            PullProgress::InFlight(sent) if sent.wait.is_zero() => {
+                self.is_leaving() && sent.load.free_slots > 0
+            }
             // A pull that the client repeats at a new owner would begin its wait again.
             PullProgress::InFlight(sent) => sent.load != self.load() || now >= self.late_at(sent),
             PullProgress::Failed => true,
@@ -714,7 +726,7 @@ impl Machine for JobPuller {
         if took_jobs != self.takes_jobs() {
             self.pull_by(now);
         }
-        if self.phase == PullerPhase::Stopping && !self.may_have_claims() {
+        if self.is_leaving() {
             self.leave(now);
         }
         self.assert_live(now);

@@ -18,7 +18,8 @@
 //! 2. A pull gives back only the claims of earlier pulls, and those for which it has no slots.
 //! 3. Only the activation that has made a reservation ends it early, and only if the pull for it has not run since. A pull is
 //!    parked only while it has no claims. So no worker can know of that job, and no attempt counts.
-//! 4. While a job can start, each request wakes one parked pull with free slots, and parks none.
+//! 4. While a job can start, each request wakes one parked pull with free slots, and parks none. Only a few stale pulls in a
+//!    row do so, because they take no job, and would otherwise wake all the others.
 //! 5. Only a change raises the signal of a worker, which is its id. Otherwise parked calls would wake each other without an end.
 //! 6. A parked pull gets a claim only while it is fresh.
 
@@ -45,6 +46,9 @@ const STANDBY_MAX: usize = 1_024;
 /// Time after its arrival for which a pull is fresh. So a worker makes at most one further request in this time.
 const FRESH_TIME: Duration = Duration::from_millis(50);
 
+/// Maximum number of stale pulls in a row that one job wakes. If all their workers have crashed, the job waits for the next pull.
+const STALE_WAKES_MAX: usize = 3;
+
 /// Time after which the next request ends a reservation. While claims exist, the reminder makes a request in each second.
 const RESERVATION_TTL: Duration = Duration::from_millis(250);
 
@@ -64,6 +68,8 @@ pub(super) struct StandbyWorkers {
     /// Time of the last request that has found or left work.
     busy_at: Option<Instant>,
     waking_until: Option<Instant>,
+    /// Number of the latest requests that were stale pulls.
+    stale_count: usize,
 }
 
 /// Worker as of its last pull.
@@ -201,6 +207,21 @@ impl StandbyWorkers {
         };
         *known = worker;
         arrival
+    }
+
+    /// Begins a request: notes whether it is a stale pull.
+    pub(super) fn note_arrival(&mut self, pull: Option<PullArrival>) {
+        self.stale_count = if pull == Some(PullArrival::Stale) { self.stale_count + 1 } else { 0 };
+    }
+
+    /// Ends a request, and keeps invariant 4. Only now is it known whether a job can start that is not reserved.
+    pub(super) fn offer_startable(&self, txn: &mut QueueTxn) {
+        let can_start =
+            txn.record.ready_since_ms.is_some() && txn.record.capacity(txn.now_ms()) > 0;
+        txn.wakes.wakes_one = can_start && self.stale_count < STALE_WAKES_MAX;
+        if can_start && txn.wakes.parking.is_some_and(|parking| parking.takes_any) {
+            txn.wakes.parking = None;
+        }
     }
 
     /// Ends a pull: notes whether the host parks it.
@@ -366,15 +387,6 @@ impl StandbyWorker {
         entry.started_ms.insert(claim.serial, now_ms);
         txn.record.counted_ms.get_or_insert(now_ms);
         txn.record.overtaken = next.overtaken;
-    }
-}
-
-/// Ends a request, and keeps invariant 4. Only now is it known whether a job can start that is not reserved.
-pub(super) fn offer_startable(txn: &mut QueueTxn) {
-    let can_start = txn.record.ready_since_ms.is_some() && txn.record.capacity(txn.now_ms()) > 0;
-    txn.wakes.wakes_one = can_start;
-    if can_start && txn.wakes.parking.is_some_and(|parking| parking.takes_any) {
-        txn.wakes.parking = None;
     }
 }
 

@@ -1,5 +1,9 @@
 //! Outages and slow nodes, in which no process of a worker ends.
 
+use std::time::Instant;
+
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::machine::Machine as _;
 use macula_core::random::SeededRng;
 use macula_platform_entity::SystemAccess;
 use macula_platform_entity::harness::host_faults::ALL_OPERATIONS;
@@ -13,8 +17,10 @@ use super::program::{Step, peak, slow, task};
 use super::wakes::end_rest;
 use crate::client::address;
 use crate::limits::SUSPECT_LOSSES;
+use crate::proto::{Input, JobPuller, Output};
 use crate::queue_kind::QUEUE_KIND;
 use crate::wire::{AttemptEnd, JobPull, PullReply, Request, TIMEOUT};
+use crate::wire::{DeclareReply, JobPull};
 use crate::{JobsInternals as _, rows};
 
 const OWNER: u8 = 11;
@@ -116,6 +122,31 @@ async fn worker_that_stops_during_a_slow_commit_gives_back_the_job_of_its_pull()
     enqueued.await.unwrap().unwrap();
     let status = cluster.queue.status().await.unwrap();
     assert_eq!((status.ready, status.running), (1, 0));
+}
+
+#[test]
+fn worker_that_stops_replaces_a_repeated_pull_so_that_its_jobs_return() {
+    fn pull_at(puller: &mut JobPuller, now: Instant) -> Option<JobPull> {
+        puller.handle_timeout(now);
+        std::iter::from_fn(|| puller.poll_output()).find_map(|output| match output {
+            Output::Pull(pull, _) => Some(pull),
+            _ => None,
+        })
+    }
+
+    let began = TokioClock.now();
+    let mut puller = JobPuller::new(1, 10 * SECOND, 1, 0);
+    puller.handle(began, Input::Declared(Some(DeclareReply::default())));
+    let first = pull_at(&mut puller, began).unwrap();
+    puller.handle(began, Input::Pulled { serial: first.serial, reply: None });
+
+    let now = began + SECOND;
+    let repeated = pull_at(&mut puller, now).unwrap();
+    assert_eq!((repeated.slots, repeated.wait_ms), (1, 0));
+
+    puller.handle(now, Input::Stop);
+    let last = pull_at(&mut puller, now).expect("no pull gives the jobs back");
+    assert_eq!((last.slots, last.replaces), (0, Some(repeated.serial)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{JobCluster, MS, SECOND, queue};
@@ -66,6 +68,22 @@ async fn single_job_takes_two_requests_and_three_after_a_pause() {
             assert!(token == 1 || requests == count, "job {token} has taken {requests} requests");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_only_a_pull_can_claim_wakes_few_stale_pulls() {
+    let mut cluster = outages::start().await;
+    end_rest(&cluster).await;
+    cluster.stop_worker(WORKER).await;
+
+    let waiting =
+        |worker| JobPull { worker, serial: 1, slots: 1, wait_ms: 2_000, ..JobPull::default() };
+    let mut pulls: FuturesUnordered<_> = (1..=20).map(|id| pull(&cluster, waiting(id))).collect();
+    timeout(WAKE_TIME, pulls.next()).await.expect_err("a pull does not wait");
+
+    cluster.jobs.enqueue(&task(1, &[])).unique("a").await.unwrap();
+    while timeout(WAKE_TIME, pulls.next()).await.is_ok_and(|reply| reply.is_some()) {}
+    assert_eq!(pulls.len(), 17);
 }
 
 #[tokio::test(start_paused = true)]

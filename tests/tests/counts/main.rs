@@ -32,6 +32,9 @@ const HEADER: &str = "\
 /// Number of measurements after which a count that is too high fails the test.
 const ATTEMPTS: usize = 5;
 
+/// Maximum size of the heap of an idle entity, in bytes.
+const IDLE_ENTITY_LEN_MAX: usize = 5_000;
+
 /// Counts of one operation.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Counts {
@@ -93,6 +96,25 @@ async fn check_counters() {
     assert!(spawning.allocations >= 1.0 && spawning.exceeds(idle, true), "{spawning:?}");
 }
 
+/// Checks the growth of the heap for each entity that a read has brought into memory.
+async fn check_idle_entities(workload: &Workload) {
+    const ENTITIES: usize = 1_024;
+    let live_len = || {
+        let stats = ALLOCATOR.stats();
+        stats.bytes_allocated.saturating_sub(stats.bytes_deallocated)
+    };
+    let unused_ids: Vec<u32> = (10_000..).take(ENTITIES).collect();
+
+    let before = live_len();
+    for ids in unused_ids.chunks(64) {
+        let read = async |id: &u32| workload.run("entity-read", *id).await.unwrap();
+        Wait::LONG.run("entity-read", join_all(ids.iter().map(read))).await;
+    }
+
+    let len = live_len().saturating_sub(before) / ENTITIES;
+    assert!((1..=IDLE_ENTITY_LEN_MAX).contains(&len), "an idle entity takes {len} bytes");
+}
+
 /// Returns a row of the file for each operation, and adds a line to `grown` for each that exceeds its row in `file`.
 async fn measure_all(file: &str, callers: u32, grown: &mut Vec<String>) -> String {
     let (workload, mut rows) = (Box::pin(Workload::start()).await.unwrap(), String::new());
@@ -113,6 +135,8 @@ async fn measure_all(file: &str, callers: u32, grown: &mut Vec<String>) -> Strin
         let Counts { allocations, tasks } = attempts.get(attempts.len() / 2).unwrap();
         rows += &format!("{operation:<14}{callers:>7}{allocations:>13.1}{tasks:>7.1}\n");
     }
+
+    check_idle_entities(&workload).await;
     workload.stop().await;
     rows
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use openraft::SnapshotPolicy;
 
 use super::election::election_timer;
+use super::runtime::APPEND_TIMEOUT;
 
 macula_core::settings! {
     /// Configuration of a member.
@@ -25,10 +26,6 @@ macula_core::settings! {
 
 /// Maximum number of entries in one request of a leader. Long entries reduce it.
 pub(super) const APPEND_ENTRIES: u64 = 4_096;
-
-/// Timeout of openraft for append requests. It is longer than that of the
-/// [network](super::network), which knows their length and the link.
-pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Time for which openraft votes for no candidate after contact with a leader. A transfer of leadership waits that long.
 /// The service enforces the real lease.

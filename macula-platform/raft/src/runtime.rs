@@ -15,7 +15,9 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, Sleep, Timeout};
 
-use super::config::APPEND_TIMEOUT;
+/// Timeout of openraft for append requests. It is longer than that of the
+/// [network](super::network), which knows their length and the link.
+pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Time that is added to each timeout of openraft: more than the network waits for a vote with the longest lease.
 const TIMEOUT_EXTENSION: Duration = Duration::from_secs(60);

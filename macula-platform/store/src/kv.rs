@@ -48,6 +48,7 @@ mod sliced;
 pub mod state;
 mod validate;
 pub(crate) mod voters;
+mod waiters;
 pub(crate) mod wire;
 
 pub use client::backup::{Backup, InvalidBackup, Restore, RestoreReport};

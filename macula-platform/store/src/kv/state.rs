@@ -21,7 +21,6 @@ mod sessions;
 mod snapshot;
 #[cfg(test)]
 mod tests;
-pub(super) mod waiters;
 
 use std::cmp::Ordering;
 
@@ -31,13 +30,13 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{Event, KeyValue, KvRejection, LeaseId, Revision, SessionHeader};
 use super::limits::{DIVIDED, EVENTS_SCAN_MAX, PAGE_LEN_MAX, PAGE_MAX};
+use super::waiters::StateWaiters;
 use crate::kv::wire::RawNodeId;
 use item::StoredItem;
 use items::ItemTable;
 use purges::PurgeProgress;
 use sessions::KvSessionTable;
 pub(super) use sessions::SessionResults;
-use waiters::StateWaiters;
 
 /// Number of events that are compared one by one before a binary search.
 const NEWEST_EVENTS: usize = 4;
@@ -75,7 +74,7 @@ pub struct State {
     leaders: u64,
     sessions: KvSessionTable,
     purges: PurgeProgress,
-    waiters: StateWaiters,
+    pub(super) waiters: StateWaiters,
 }
 
 /// Replicated state of a lease. Only the leader's clock determines its end.
@@ -193,6 +192,15 @@ pub fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
 }
 
 impl State {
+    /// Returns the keys that have changed after a revision, the newest first; `None` if those events are deleted.
+    pub(super) fn keys_changed_after(
+        &self,
+        after: Revision,
+    ) -> Option<impl Iterator<Item = &[u8]>> {
+        let events = self.events.iter().rev().take_while(move |event| event.revision() > after);
+        (after >= self.compacted).then(|| events.map(|event| event.key()))
+    }
+
     /// Returns the revision of the last change.
     #[must_use]
     pub const fn revision(&self) -> Revision {

@@ -44,7 +44,7 @@ impl ShardHost {
                 host.set_problem(now, address, format!("its actor does not start: {reason}"));
             }
             // The barrier is the responder of a handler that waits until the changes of all earlier turns are committed.
-            ActorEvent::AwaitsCommit(barrier) => host.await_commit(activation, barrier),
+            ActorEvent::AwaitsCommit(barrier) => host.respond_after_commit(activation, barrier),
             ActorEvent::Finished(number, result) => {
                 // The report of the actor's exit may have come first, and has then ended that turn.
                 if activation.runner.running() == Some(number)
@@ -402,7 +402,7 @@ impl ShardHost {
     }
 
     /// Responds to a barrier once all changes so far are committed. A failed commit drops the barrier.
-    fn await_commit(&mut self, activation: &mut Activation, barrier: CallResponder) {
+    fn respond_after_commit(&mut self, activation: &mut Activation, barrier: CallResponder) {
         match activation.newest_effects() {
             Some(effects) => effects.barriers.push(barrier),
             None => self.outputs.push_back(Output::Respond(barrier, Response::Accepted)),
@@ -436,7 +436,7 @@ impl ShardHost {
         }
 
         if let Some(CommitHook(hook)) = effects.on_commit {
-            self.await_commit(activation, CallResponder(Box::new(move |_accepted| hook())));
+            self.respond_after_commit(activation, CallResponder(Box::new(move |_accepted| hook())));
         }
         for (topic, body) in effects.publications {
             match activation.newest_effects() {

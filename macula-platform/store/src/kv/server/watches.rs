@@ -8,8 +8,8 @@ use macula_platform_raft::timer;
 use super::shares::CapacityInUse;
 use crate::kv::command::Revision;
 use crate::kv::limits::PAGE_MAX;
-use crate::kv::state::waiters::ParkedWatch;
 use crate::kv::state::{Events, KvMember};
+use crate::kv::waiters::ParkedWatch;
 use crate::kv::wire::KvErrorResponse;
 
 /// Interval at which a waiting watch checks its member's contact to the cluster.

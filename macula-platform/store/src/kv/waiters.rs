@@ -11,8 +11,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::State;
-use crate::kv::command::Revision;
+use super::command::Revision;
+use super::state::State;
 
 /// Number of prefixes up to which those without a watch are kept, because a watch usually returns.
 const UNUSED_PREFIXES_MAX: usize = 64;
@@ -41,16 +41,16 @@ struct AwaitedCondition {
 
 /// Watch that waits for the next change of a key with a prefix.
 #[derive(Debug)]
-pub(in crate::kv) struct ParkedWatch {
+pub(super) struct ParkedWatch {
     prefix: Bytes,
     woken: watch::Receiver<Revision>,
     /// True if the state has not known the prefix before.
-    pub(in crate::kv) is_new: bool,
+    pub(super) is_new: bool,
 }
 
 impl ParkedWatch {
     /// Waits until such a key may have changed.
-    pub(in crate::kv) async fn woken(&mut self) {
+    pub(super) async fn woken(&mut self) {
         // A closed channel wakes the watch too.
         self.woken.changed().await.unwrap_or_default();
     }
@@ -58,19 +58,19 @@ impl ParkedWatch {
     /// Returns a revision up to which no such key has changed since the watch was parked.
     ///
     /// The watch continues from there, so it needs none of the events in between, which may be deleted by now.
-    pub(in crate::kv) fn unchanged_upto(&self, state: &State) -> Revision {
+    pub(super) fn unchanged_upto(&self, state: &State) -> Revision {
         let table = state.waiters.0.lock();
         let is_own = |sender: &watch::Sender<_>| sender.subscribe().same_channel(&self.woken);
         let is_parked = table.prefixes.get(&self.prefix).is_some_and(is_own);
-        if is_parked { state.revision } else { *self.woken.borrow() }
+        if is_parked { state.revision() } else { *self.woken.borrow() }
     }
 }
 
 impl State {
     /// Parks a watch that has all events of its prefix up to the current revision.
-    pub(in crate::kv) fn park(&self, prefix: Bytes) -> ParkedWatch {
+    pub(super) fn park(&self, prefix: Bytes) -> ParkedWatch {
         let mut table = self.waiters.0.lock();
-        table.revision = self.revision;
+        table.revision = self.revision();
 
         if table.prefixes.len() >= table.sweep_count {
             table.prefixes.retain(|_, sender| !sender.is_closed());
@@ -78,14 +78,14 @@ impl State {
         }
 
         let is_new = !table.prefixes.contains_key(&prefix);
-        let new = || watch::Sender::new(self.revision);
+        let new = || watch::Sender::new(self.revision());
         let woken = table.prefixes.entry(prefix.clone()).or_insert_with(new).subscribe();
         ParkedWatch { prefix, woken, is_new }
     }
 
     /// Returns a future that is ready once a condition holds, or once all waiters are woken. So the caller has to look at
     /// the state again. The condition runs after each entry, and has to be cheap.
-    pub(in crate::kv) fn until<C: Fn(&Self) -> bool + Send + 'static>(
+    pub(super) fn until<C: Fn(&Self) -> bool + Send + 'static>(
         &self,
         holds: C,
     ) -> impl Future<Output = ()> + Send + use<C> {
@@ -116,15 +116,12 @@ impl State {
             return;
         }
 
-        // Without the events of the entry, the changed keys are unknown.
-        let before = table.revision;
-        if before < self.compacted {
-            table.wake_watches();
+        match self.keys_changed_after(table.revision) {
+            Some(keys) => keys.for_each(|key| table.wake_watches_of(key)),
+            // Without the events of the entry, the changed keys are unknown.
+            None => table.wake_watches(),
         }
-        for event in self.events.iter().rev().take_while(|event| event.revision() > before) {
-            table.wake_watches_of(event.key());
-        }
-        table.revision = self.revision;
+        table.revision = self.revision();
     }
 
     /// Wakes all waiting tasks.

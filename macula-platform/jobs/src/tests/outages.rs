@@ -19,8 +19,7 @@ use crate::client::address;
 use crate::limits::SUSPECT_LOSSES;
 use crate::proto::{Input, JobPuller, Output};
 use crate::queue_kind::QUEUE_KIND;
-use crate::wire::{AttemptEnd, JobPull, PullReply, Request, TIMEOUT};
-use crate::wire::{DeclareReply, JobPull};
+use crate::wire::{AttemptEnd, DeclareReply, JobPull, PullReply, Request, TIMEOUT};
 use crate::{JobsInternals as _, rows};
 
 const OWNER: u8 = 11;
@@ -136,7 +135,7 @@ fn worker_that_stops_replaces_a_repeated_pull_so_that_its_jobs_return() {
 
     let began = TokioClock.now();
     let mut puller = JobPuller::new(1, 10 * SECOND, 1, 0);
-    puller.handle(began, Input::Declared(Some(DeclareReply::default())));
+    puller.handle(began, Input::Declared(Some(DeclareReply { tick_delay: None })));
     let first = pull_at(&mut puller, began).unwrap();
     puller.handle(began, Input::Pulled { serial: first.serial, reply: None });
 

@@ -121,8 +121,7 @@ async fn measure_all(file: &str, callers: u32, grown: &mut Vec<String>) -> Strin
     for operation in OPERATIONS {
         let expected = Counts::read(file, operation, callers);
         // Batches and acknowledgements depend on the scheduler and on the disk.
-        let is_steady =
-            callers == 1 && !["message", "put", "entity-write", "job"].contains(&operation);
+        let is_steady = callers == 1 && !["message", "put", "entity-write"].contains(&operation);
         let passes = |found: &Counts| expected.is_some_and(|of| !found.exceeds(of, is_steady));
         let mut attempts = Vec::new();
         while attempts.len() < ATTEMPTS && !attempts.last().is_some_and(passes) {

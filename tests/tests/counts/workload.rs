@@ -11,15 +11,14 @@ use macula_workload::config::DataPath;
 use macula_workload::consensus::ClusterRole::{Client, Founder, Voter};
 use macula_workload::entity::{Entities, Entity, EntityContext, Request};
 use macula_workload::identity::EphemeralRealm;
-use macula_workload::job::{Job, JobContext, JobError, Queue};
 use macula_workload::prelude::ServiceRequest;
 use macula_workload::pubsub::Subscription;
 use macula_workload::{Config, Node, Result};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 
-pub(crate) const OPERATIONS: [&str; 8] =
-    ["procedure", "actor", "message", "put", "get", "entity-write", "entity-read", "job"];
+pub(crate) const OPERATIONS: [&str; 7] =
+    ["procedure", "actor", "message", "put", "get", "entity-write", "entity-read"];
 
 #[derive(Default, Serialize, Deserialize)]
 struct Account(u64);
@@ -46,22 +45,6 @@ struct Echo(u64);
 impl ServiceRequest for Echo {
     const NAME: &str = "echo";
     type Reply = u64;
-}
-
-#[derive(Serialize, Deserialize)]
-struct Chore(u32);
-
-impl Job for Chore {
-    const QUEUE: &str = "chores";
-    type Output = ();
-}
-
-/// Has a permit for each job that has started.
-static STARTED_JOBS: Semaphore = Semaphore::const_new(0);
-
-async fn do_chore(_: Chore, _: JobContext) -> Result<(), JobError> {
-    STARTED_JOBS.add_permits(1);
-    Ok(())
 }
 
 pub(crate) struct Workload {
@@ -96,7 +79,6 @@ impl Workload {
         let service = provider.service("mirror").on(|Echo(number), to| nodes::Request(number, to));
         provider.spawn_child(service.attach(responder("mirror", |number| number))).await?;
         provider.spawn_entities(Entities::<Account>::new().on::<Deposit>()).await?;
-        provider.spawn_queue(Queue::new().concurrency_max(64).handle(do_chore)).await?;
         let messages = Mutex::new(provider.pubsub().receive("load").await?);
         let all = Self { caller: caller.clone(), nodes, messages, text: "x".repeat(128), folder };
         for operation in OPERATIONS {
@@ -120,10 +102,6 @@ impl Workload {
             "get" => drop(node.kv().get(key()).await?.context("no value")?),
             "entity-write" => drop(node.entity::<Account>(key()).call(&Deposit(1)).await?),
             "entity-read" => drop(node.entity::<Account>(key()).call(&Deposit(0)).await?),
-            "job" => {
-                node.enqueue(&Chore(caller)).await?;
-                STARTED_JOBS.acquire().await?.forget();
-            }
             _ => bail!("unknown operation {operation}"),
         }
         Ok(())

@@ -232,8 +232,8 @@ fn possibly_handled_request_is_retried_only_when_idempotent() {
         node = next;
     }
     assert_eq!(call.ended(now, &mut balancer, node, FAULT), CallStep::Return, "three at most");
-    let nobody = CallAttempts::new(plan(candidates(0, false))).start(now, &mut balancer);
-    assert_eq!(nobody, CallStep::Refuse(SelectError::NoProvider));
+    let empty = CallAttempts::new(plan(candidates(0, false))).start(now, &mut balancer);
+    assert_eq!(empty, CallStep::Refuse(SelectError::NoProvider));
 }
 
 #[test]

@@ -3,7 +3,6 @@
 //! Each thread notes the actor that it polls, which costs a few stores and no clock. A thread of its own samples the
 //! notes, so it works while all threads of a runtime are blocked.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -123,18 +122,13 @@ pub(super) fn current_actor() -> Option<u64> {
 /// Returns the time for which an actor has blocked its thread, as far as a [`BlockingDetector`] has seen it.
 pub(super) fn blocked_for(pid: u64) -> Duration {
     let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
-    let thread = threads.iter().find(|thread| thread.actor.load(Relaxed) == pid);
-    thread.map_or(Duration::ZERO, |thread| thread.blocked_for())
-}
-
-/// Returns the reserved paths whose tasks block their threads, each with the time that a [`BlockingDetector`] has seen.
-pub(super) fn blocking_reservations() -> BTreeMap<Path, Duration> {
-    let threads: Vec<_> = THREADS.lock().iter().filter_map(Weak::upgrade).collect();
-    let blocked = |thread: Arc<ThreadActivity>| {
-        let path = thread.reservation.lock().clone()?;
-        Some((path, thread.blocked_for()))
+    let Some(thread) = threads.iter().find(|thread| thread.actor.load(Relaxed) == pid) else {
+        return Duration::ZERO;
     };
-    threads.into_iter().filter_map(blocked).filter(|(_, time)| !time.is_zero()).collect()
+
+    let sampled = thread.sampled.lock();
+    let poll = sampled.as_ref().filter(|poll| poll.number == thread.polls.load(Relaxed));
+    SAMPLE_INTERVAL * poll.map_or(0, |poll| poll.intervals)
 }
 
 /// Runs a function that may block its thread without a report, as the job `name`.
@@ -258,13 +252,6 @@ impl ThreadActivity {
     /// Returns the path of the actor, or that of the reservation.
     fn path(&self) -> Option<Path> {
         path_of(self.actor.load(Relaxed)).or_else(|| self.reservation.lock().clone())
-    }
-
-    /// Returns the time for which the samples have found the current poll.
-    fn blocked_for(&self) -> Duration {
-        let sampled = self.sampled.lock();
-        let poll = sampled.as_ref().filter(|poll| poll.number == self.polls.load(Relaxed));
-        SAMPLE_INTERVAL * poll.map_or(0, |poll| poll.intervals)
     }
 
     fn count_poll(&self) {

@@ -325,7 +325,7 @@ impl<E: Entity> Entities<E> {
 impl Node {
     /// Hosts a kind of entity: this node takes its share of the kind's shards, until it drains or stops.
     ///
-    /// Returns the supervisor `workload/KIND`, whose children are the entities in memory that have crashed or were slow. So
+    /// Returns the supervisor `workload/KIND`, whose children are the entities in memory. So
     /// `[supervision."workload/KIND/*"]` sets their restart policy. By default an entity that crashes more than five times
     /// in ten seconds is delayed, by 0.1 to 5 s.
     ///

@@ -572,8 +572,30 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Returns the policy in effect for a child, with the values of this supervisor that apply to the child.
     pub(crate) fn child_values(&self, id: &ChildId) -> Option<[Vec<PolicyValue>; 2]> {
         let child = self.children.get(&self.key_of(id)?)?;
+        Some(self.values_of(child, self.own_id(child)))
+    }
+
+    /// Returns the [values](Self::child_values) that an actor with the default mailbox would have as a child.
+    pub(crate) fn unlisted_values(
+        &self,
+        id: &ChildId,
+        declared: ChildPolicy,
+    ) -> [Vec<PolicyValue>; 2] {
+        let settings = &self.settings;
+        let mut child = Child::without_spec(id.clone(), declared);
+        child.work = ChildWork::Messages(Box::default());
+        child.inherited_backoff =
+            settings.inherited_backoff(&settings.overrides, Some(id), declared).map(Box::new);
+
+        let policy = settings.policy_with(&settings.overrides, Some(id), declared, &child.work);
+        child.set_policy(declared, policy);
+        self.values_of(&child, Some(id))
+    }
+
+    /// Returns the [values](Self::child_values) of a child. Only one with an id of its own has overrides.
+    fn values_of(&self, child: &Child<P>, own_id: Option<&ChildId>) -> [Vec<PolicyValue>; 2] {
         let SupervisorSettings { path, overrides, flags, child_backoff, .. } = &self.settings;
-        let child_path = self.own_id(child).map(|id| path.join(id));
+        let child_path = own_id.map(|id| path.join(id));
 
         let declared = child.declared();
         let supervisor_backoff = child_backoff.unwrap_or_default();
@@ -590,9 +612,13 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         if let ChildWork::Messages(mailbox) = &child.work {
             own = own.mailbox(**mailbox);
         }
-        if let Some(intensity) = self.intensity_of(child) {
-            let own = own.intensity(intensity, self.declared_intensity(child), path);
-            return Some([own.into_vec(), Vec::new()]);
+
+        let declared_intensity = self.declared_intensity(child);
+        let intensity =
+            self.settings.intensity_with(overrides, own_id, child.policy, declared_intensity);
+        if let Some(intensity) = intensity {
+            let own = own.intensity(intensity, declared_intensity, path);
+            return [own.into_vec(), Vec::new()];
         }
 
         let flags = PolicyValues::new(overrides, Some(path)).flags(self.flags, *flags);
@@ -606,6 +632,6 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             );
             inherited.extend(backoff.with_prefix("supervisor."));
         }
-        Some([own.into_vec(), inherited])
+        [own.into_vec(), inherited]
     }
 }

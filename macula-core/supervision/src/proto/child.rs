@@ -112,14 +112,25 @@ pub(super) struct Child<P> {
 impl<P> Child<P> {
     pub(super) fn new(id: ChildId, rank: u64, spec: Spec<P>) -> Self {
         Self {
-            id,
             rank,
-            policy: spec.policy,
             payload: Some(spec.payload),
-            state: State::Down,
             incarnation: spec.last_incarnation,
-            restarts: 0,
             failures: spec.failures,
+            ..Self::without_spec(id, spec.policy)
+        }
+    }
+
+    /// Returns a child that has never run, and cannot be started.
+    pub(super) const fn without_spec(id: ChildId, policy: ChildPolicy) -> Self {
+        Self {
+            id,
+            rank: 0,
+            policy,
+            payload: None,
+            state: State::Down,
+            incarnation: 0,
+            restarts: 0,
+            failures: None,
             last_exit: None,
             timer: None,
             busy: None,

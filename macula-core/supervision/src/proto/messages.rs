@@ -172,7 +172,7 @@ pub enum Request<P> {
 
 impl<P> Request<P> {
     /// Returns the child that the request names.
-    pub(crate) const fn target(&self) -> Option<&Target> {
+    pub(crate) const fn target_mut(&mut self) -> Option<&mut Target> {
         match self {
             Self::Terminate(target)
             | Self::Restart(target)

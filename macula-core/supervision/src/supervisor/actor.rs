@@ -17,15 +17,18 @@ use crate::event::{CrashReport, Offender, TreeEventKind};
 use crate::exit::ExitReason;
 use crate::guard::{ExitGuard, ExitListener};
 use crate::path::{ChildId, Path};
+use crate::policy::ChildPolicy;
 use crate::proto::{
     AdminReply, AdminRequestId, ChildFate, ChildInfo, ChildKey, Input, LifecycleChange, Output,
-    ReportContext, START_SLOW, StopKind,
+    ReportContext, START_SLOW, StopKind, Target,
 };
 use crate::record::{Availability, ChildRecord};
 
 use super::machine::SharedMachine;
-use super::record::{AdminEffect, ChildListing, PendingAdminRequests, SupervisorRecord};
-use super::reservation::PathReservations;
+use super::record::{
+    AdminEffect, ChildListing, PendingAdminRequests, SampledChild, SupervisorRecord,
+};
+use super::reservation::{PathReservations, TASK_INCARNATION, TASK_POLICY, TreeOfTasks};
 
 /// Actor that runs the state machine of a supervisor.
 pub(super) type SupervisorActor = MachineActor<SharedMachine, SupervisorEffects, TokioClock>;
@@ -187,11 +190,7 @@ impl SupervisorEffects {
             (AdminEffect::Keep(child), AdminReply::Started { id, .. }) => {
                 self.record.children.add(ChildSpec { id: Some(id.clone()), ..child });
             }
-            (AdminEffect::List(listing), _) => {
-                let entry = |child: &ChildEntry| (child.id.clone(), Arc::clone(&child.record));
-                let children = self.children.values().map(entry).collect();
-                drop(listing.send(ChildListing { path: self.path.clone(), children }));
-            }
+            (AdminEffect::List(listing), _) => drop(listing.send(self.listing())),
             (AdminEffect::Kill, AdminReply::Child(info)) => {
                 if info.state.has_actor()
                     && let Some(child) = self.running(info.key)
@@ -206,11 +205,29 @@ impl SupervisorEffects {
         drop(request.reply.send(reply));
     }
 
+    fn listing(&self) -> ChildListing {
+        let actors = self.children.values();
+        let actors =
+            actors.map(|child| (child.id.clone(), SampledChild::Actor(Arc::clone(&child.record))));
+        let tasks = self.reservations.list().into_iter();
+        let tasks = tasks.map(|task| (task.id.clone(), SampledChild::Task(task)));
+        ChildListing { path: self.path.clone(), children: actors.chain(tasks).collect() }
+    }
+
     fn event(&self, id: Option<ChildId>, incarnation: u64, change: LifecycleChange) {
-        if self.tree.has_subscribers() {
-            let path = id.map_or_else(|| self.path.clone(), |id| self.path.join(&id));
-            self.tree.publish(path, incarnation, TreeEventKind::Life(change));
+        if !self.tree.has_subscribers() {
+            return;
         }
+
+        // A child that continues a task has started with that task.
+        if let (Some(id), TASK_INCARNATION, LifecycleChange::Started) = (&id, incarnation, &change)
+            && self.reservations.find(&Target::Id(id.clone())).is_some()
+        {
+            return;
+        }
+
+        let path = id.map_or_else(|| self.path.clone(), |id| self.path.join(&id));
+        self.tree.publish(path, incarnation, TreeEventKind::Life(change));
     }
 
     fn report(&self, context: ReportContext, reason: ExitReason, child: &ChildInfo) {
@@ -250,6 +267,17 @@ impl SupervisorEffects {
             // The caller may have cancelled the start, and has then also sent a stop.
             drop(booted.send(result));
         }
+    }
+}
+
+impl TreeOfTasks for SharedTreeContext {
+    fn task_policy(&self, path: &Path) -> ChildPolicy {
+        let overrides = self.overrides.read();
+        if overrides.is_empty() { TASK_POLICY } else { overrides.apply(path, TASK_POLICY) }
+    }
+
+    fn publish_task_event(&self, path: Path, change: LifecycleChange) {
+        self.publish(path, TASK_INCARNATION, TreeEventKind::Life(change));
     }
 }
 

@@ -1,11 +1,12 @@
 //! Stable handles to supervisors, with OTP's admin calls.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ractor::ActorCell;
+use tokio::time::timeout;
 
 use crate::blocking::current_actor;
 use crate::child::{ChildSpec, Launcher};
@@ -20,8 +21,11 @@ use crate::proto::{AdminReply, ChildCounts, ChildInfo, ChildKey, Input, Request,
 use crate::record::{Availability, wait_for};
 use crate::stopping::DrainHold;
 
-use super::record::{AdminEffect, SupervisorRecord};
-use super::reservation::PathReservation;
+use super::record::{AdminEffect, RunningSupervisor, SupervisorRecord};
+use super::reservation::{PathReservation, ReservedTask, ReservedTaskEnd, TASK_INCARNATION};
+
+/// Time for which a request waits until the task that it names has started its child.
+const CHILD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Stable handle to a supervisor, which survives restarts.
 ///
@@ -110,14 +114,16 @@ impl SupervisorHandle {
     /// [`AdminError::AlreadyStarted`] while another reservation has the id, or an error if the supervisor is not running.
     #[doc(hidden)]
     pub fn reserve_path(&self, id: ChildId) -> Result<PathReservation, AdminError> {
-        let running = self.0.state.lock().running.clone().ok_or(AdminError::Unavailable)?;
-        running.reservations.reserve(id)
+        self.running()?.reservations.reserve(id)
     }
 
-    /// Returns the tasks at reserved paths that block their threads, each with the time for which it has done so.
-    pub(super) fn blocking_tasks(&self) -> BTreeMap<Path, Duration> {
-        let running = self.0.state.lock().running.clone();
-        running.map(|running| running.reservations.blocking_tasks()).unwrap_or_default()
+    fn running(&self) -> Result<Arc<RunningSupervisor>, AdminError> {
+        self.0.state.lock().running.clone().ok_or(AdminError::Unavailable)
+    }
+
+    /// Returns the task that stands for the named child, if there is one.
+    pub(super) fn task(&self, target: &Target) -> Option<Arc<ReservedTask>> {
+        self.running().ok()?.reservations.find(target).filter(|task| task.stands_for_child())
     }
 
     /// Waits until the supervisor has ended, and returns whether it will run again.
@@ -182,18 +188,26 @@ impl SupervisorHandle {
 
     async fn request_with(
         &self,
-        request: Request<Launcher>,
+        mut request: Request<Launcher>,
         effect: AdminEffect,
     ) -> Result<AdminReply, AdminError> {
-        let running = self.0.state.lock().running.clone().ok_or(AdminError::Unavailable)?;
+        let running = self.running()?;
         if self.would_wait_for_caller(&request) {
             return Err(AdminError::Refused(
                 "the supervisor takes this request after its children have started, and the caller is part of that start: send the request from `post_start`",
             ));
         }
 
-        if let Some(Target::Id(id)) = request.target() {
-            running.reservations.request_child(id).await?;
+        if let Some(target) = request.target_mut()
+            && let Some(task) = running.reservations.find(target)
+        {
+            timeout(CHILD_TIMEOUT, task.start_child()).await.map_err(|_elapsed| {
+                AdminError::Refused(
+                    "the child is stuck in code that does not await, so nothing was changed: restart the process if that code does not end",
+                )
+            })?;
+            // The child has another key than its task.
+            *target = Target::Id(task.id.clone());
         }
 
         let stops_caller = self.stops_caller(&request);
@@ -314,7 +328,24 @@ impl SupervisorHandle {
     ///
     /// [`AdminError::NotFound`], [`AdminError::Refused`] if the child is not running, or an error if the supervisor is not.
     pub async fn kill_child(&self, target: impl Into<Target>) -> Result<u64, AdminError> {
-        match self.request_with(Request::WhichOne(target.into()), AdminEffect::Kill).await? {
+        let target = target.into();
+        if let Some(task) = self.task(&target)
+            && timeout(CHILD_TIMEOUT, task.start_child()).await.is_err()
+        {
+            // The task blocks its thread, so its next await is still to come.
+            let supervisor = self.clone();
+            self.running()?.runtime.spawn(async move {
+                if task.start_child().await == ReservedTaskEnd::Child {
+                    drop(supervisor.kill_listed(Target::Id(task.id.clone())).await);
+                }
+            });
+            return Ok(TASK_INCARNATION);
+        }
+        self.kill_listed(target).await
+    }
+
+    async fn kill_listed(&self, target: Target) -> Result<u64, AdminError> {
+        match self.request_with(Request::WhichOne(target), AdminEffect::Kill).await? {
             AdminReply::Child(child) if child.state.has_actor() => Ok(child.incarnation),
             _ => Err(AdminError::Refused("the child is not running, so nothing was killed")),
         }
@@ -372,10 +403,19 @@ impl SupervisorHandle {
     ///
     /// [`AdminError`] if the supervisor is not running.
     pub async fn which_children(&self) -> Result<Vec<ChildInfo>, AdminError> {
-        match self.request(Request::Which).await? {
-            AdminReply::Children(children) => Ok(children),
-            _ => Err(AdminError::Unavailable),
+        // The tasks are read first, so that none is missed which starts its child meanwhile.
+        let reservations = Arc::clone(&self.running()?.reservations);
+        let mut tasks = reservations.list();
+        let AdminReply::Children(mut children) = self.request(Request::Which).await? else {
+            return Err(AdminError::Unavailable);
+        };
+
+        if !tasks.is_empty() {
+            let listed: BTreeSet<_> = children.iter().map(|child| &child.id).collect();
+            tasks.retain(|task| !listed.contains(&task.id));
         }
+        children.extend(tasks.iter().map(|task| reservations.info(task)));
+        Ok(children)
     }
 
     /// OTP's `which_child` and `get_childspec`.
@@ -384,7 +424,12 @@ impl SupervisorHandle {
     ///
     /// [`AdminError::NotFound`], or an error if the supervisor is not running.
     pub async fn which_child(&self, target: impl Into<Target>) -> Result<ChildInfo, AdminError> {
-        match self.request(Request::WhichOne(target.into())).await? {
+        let target = target.into();
+        if let Some(task) = self.task(&target) {
+            return Ok(self.running()?.reservations.info(&task));
+        }
+
+        match self.request(Request::WhichOne(target)).await? {
             AdminReply::Child(child) => Ok(*child),
             _ => Err(AdminError::Unavailable),
         }
@@ -396,10 +441,15 @@ impl SupervisorHandle {
     ///
     /// [`AdminError`] if the supervisor is not running.
     pub async fn count_children(&self) -> Result<ChildCounts, AdminError> {
-        match self.request(Request::Count).await? {
-            AdminReply::Counts(counts) => Ok(counts),
-            _ => Err(AdminError::Unavailable),
-        }
+        let AdminReply::Counts(mut counts) = self.request(Request::Count).await? else {
+            return Err(AdminError::Unavailable);
+        };
+
+        let tasks = self.running()?.reservations.list().len();
+        counts.specs += tasks;
+        counts.active += tasks;
+        counts.workers += tasks;
+        Ok(counts)
     }
 
     /// Stops the supervisor in order, as its own supervisor would.

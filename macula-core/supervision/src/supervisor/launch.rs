@@ -248,7 +248,8 @@ impl StartChild for SupervisorLaunch {
         let inputs = InputQueue::new(REQUESTS_LEN_MAX);
         inputs.push_unbounded(Input::Boot);
         let requests = Arc::new(PendingAdminRequests::new());
-        let reservations = Arc::new(PathReservations::new(&guard));
+        let weak_tree = Arc::downgrade(&tree);
+        let reservations = Arc::new(PathReservations::new(&guard, weak_tree));
         let (booted, boot) = oneshot::channel();
         let effects = SupervisorEffects {
             path,

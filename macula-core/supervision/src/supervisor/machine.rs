@@ -10,8 +10,7 @@ use crate::clock::{Clock as _, TokioClock};
 use crate::context::SharedTreeContext;
 use crate::error::AdminError;
 use crate::machine::Machine;
-use crate::overrides::{Overrides, PolicyValue};
-use crate::path::{ChildId, Path};
+use crate::overrides::Overrides;
 use crate::proto::{Input, Output, SupervisorMachine};
 
 /// State machine behind a lock. The actor of the supervisor holds the lock for one step, in which only the drop of a spec
@@ -74,15 +73,4 @@ pub(super) fn set_overrides(
         record.wake();
     }
     Ok(())
-}
-
-/// Returns the policy in effect at a path.
-pub(super) fn policy(tree: &SharedTreeContext, path: &Path) -> Option<Vec<PolicyValue>> {
-    let machine = |path: &Path| tree.supervisor(path)?.machine();
-    let flags = machine(path).map(|machine| machine.lock().flag_values());
-    let Some(parent) = path.parent() else { return flags };
-
-    let [own, inherited] =
-        machine(&parent)?.lock().child_values(&ChildId::unchecked(path.name()))?;
-    Some([own, flags.unwrap_or_default(), inherited].concat())
 }

@@ -18,9 +18,9 @@ use crate::policy::SupervisorFlags;
 use crate::proto::{
     AdminReply, AdminRequestId, ChildFate, FailureRow, Input, Request, StopPlan, SupervisorMachine,
 };
-use crate::record::{ChildRecord, ChildStatus};
+use crate::record::{ChildRecord, ChildStatus, WorkerLoad};
 
-use super::reservation::PathReservations;
+use super::reservation::{PathReservations, ReservedTask, TASK_INCARNATION};
 
 pub(super) struct SupervisorRecordState {
     pub(super) status: ChildStatus,
@@ -268,7 +268,29 @@ impl RunningSupervisor {
 pub(super) struct ChildListing {
     /// Path of the supervisor.
     pub(super) path: Path,
-    pub(super) children: Vec<(ChildId, Arc<dyn ChildRecord>)>,
+    pub(super) children: Vec<(ChildId, SampledChild)>,
+}
+
+/// Source of the load of a child.
+pub(super) enum SampledChild {
+    Actor(Arc<dyn ChildRecord>),
+    Task(Arc<ReservedTask>),
+}
+
+impl SampledChild {
+    pub(super) fn load(&self) -> Option<WorkerLoad> {
+        match self {
+            Self::Actor(record) => record.load(),
+            Self::Task(task) => task.load(),
+        }
+    }
+
+    pub(super) fn incarnation(&self) -> u64 {
+        match self {
+            Self::Actor(record) => record.status().incarnation,
+            Self::Task(_) => TASK_INCARNATION,
+        }
+    }
 }
 
 /// Requests that wait for their replies.

@@ -2,32 +2,44 @@
 //!
 //! An actor takes about 10 KB, which is too much for many thousands of idle ones. A task with a *reservation* keeps the rules of a
 //! child that need no decision of its supervisor: no other task has its path, logs name that path, and the supervisor has ended
-//! only when the reservation is dropped. The supervisor does not list such a task. So a task that needs a restart starts a child,
-//! and so does a task that a request to the supervisor names.
+//! only when the reservation is dropped. Lists, loads and events show the task as a running child in its first incarnation.
+//!
+//! The task starts a real child once the supervisor has to decide: about a restart, a liveness bound, or a request that changes
+//! the child.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
-use tokio::time::timeout;
 
-use crate::blocking::{at_path, blocking_reservations};
+use crate::blocking::at_path;
+use crate::clock::{Clock as _, TokioClock};
 use crate::error::AdminError;
 use crate::exit::ExitReason;
 use crate::guard::ExitGuard;
+use crate::mailbox::Mailbox;
 use crate::path::{ChildId, Path};
+use crate::policy::{ChildPolicy, Shutdown};
+use crate::proto::{ChildInfo, ChildKey, ChildState, LifecycleChange, Target};
+use crate::record::WorkerLoad;
 use crate::worker::watched;
 
-/// Time for which a request waits until the task that it names has started its child.
-const CHILD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Policy that the child of a task has to declare. A task is cancelled at once, so its child is too.
+pub(super) const TASK_POLICY: ChildPolicy =
+    ChildPolicy { shutdown: Shutdown::Brutal, ..ChildPolicy::worker() };
+
+/// Incarnation of a task, which the first one of its child continues.
+pub(super) const TASK_INCARNATION: u64 = 1;
+
+/// Key of the next task. The keys of children begin below 2^63, and never get this far.
+static NEXT_KEY: AtomicU64 = AtomicU64::new(3 << 62);
 
 /// Reservation of the path of a child for a task, below one incarnation of a supervisor.
 pub struct PathReservation {
-    path: Path,
-    child: Arc<RequestedChild>,
+    task: Arc<ReservedTask>,
     reservations: Arc<PathReservations>,
     /// Keeps the supervisor from ending.
     _supervisor: Arc<ExitGuard>,
@@ -36,17 +48,52 @@ pub struct PathReservation {
 /// Reservations below one incarnation of a supervisor.
 pub(super) struct PathReservations {
     supervisor: Weak<ExitGuard>,
-    paths: Mutex<BTreeMap<Path, Arc<RequestedChild>>>,
+    tree: Weak<dyn TreeOfTasks>,
+    table: Mutex<ReservedTasks>,
     /// Set once the supervisor stops its children, or was killed.
     revoked: SetOnce<()>,
 }
 
-/// Signals between a task and the requests that name its path.
+/// Services of the tree that a task needs in place of its supervisor's state machine.
+pub(super) trait TreeOfTasks: Send + Sync {
+    /// Returns [`TASK_POLICY`] with the overrides at a path.
+    fn task_policy(&self, path: &Path) -> ChildPolicy;
+
+    fn publish_task_event(&self, path: Path, change: LifecycleChange);
+}
+
 #[derive(Default)]
-struct RequestedChild {
-    requested: SetOnce<()>,
-    /// Set once the task has started its child, or has ended without one.
-    settled: SetOnce<()>,
+struct ReservedTasks {
+    keys: BTreeMap<ChildId, ChildKey>,
+    /// Keys grow, so this is the order of the starts.
+    tasks: BTreeMap<ChildKey, Arc<ReservedTask>>,
+}
+
+/// Task with a reservation, as its supervisor sees it.
+pub(super) struct ReservedTask {
+    key: ChildKey,
+    pub(super) id: ChildId,
+    path: Path,
+    started_at: Instant,
+    activity: Mutex<TaskActivity>,
+    /// Set once the supervisor needs the child.
+    child_requested: SetOnce<()>,
+    end: SetOnce<ReservedTaskEnd>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct TaskActivity {
+    /// Number of messages whose handlers have begun.
+    handled: u64,
+    busy_since: Option<Instant>,
+}
+
+/// Way in which a task has stopped standing for a child.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReservedTaskEnd {
+    /// The supervisor lists the real child now.
+    Child,
+    Dropped,
 }
 
 impl PathReservation {
@@ -59,18 +106,30 @@ impl PathReservation {
         tokio::select! {
             biased;
             () = self.reservations.revoked.wait() => Err(ExitReason::Shutdown),
-            result = watched(at_path(&self.path, code)) => result,
+            result = watched(at_path(&self.task.path, code)) => result,
         }
     }
 
-    /// Waits until a request to the supervisor names the path. That request waits for [`note_child`](Self::note_child).
+    /// Notes that the handler of a message has begun.
+    pub fn note_busy(&self, since: Instant) {
+        let mut activity = self.task.activity.lock();
+        activity.handled += 1;
+        activity.busy_since = Some(since);
+    }
+
+    /// Notes that the handler has ended.
+    pub fn note_idle(&self) {
+        self.task.activity.lock().busy_since = None;
+    }
+
+    /// Waits until the supervisor needs the child. Its requests wait for [`note_child`](Self::note_child).
     pub async fn child_requested(&self) {
-        self.child.requested.wait().await;
+        self.task.child_requested.wait().await;
     }
 
     /// Notes that the task has started its child, so that requests reach the child.
     pub fn note_child(&self) {
-        self.child.settled.set(()).ok();
+        self.task.end.set(ReservedTaskEnd::Child).ok();
     }
 
     /// Returns true once the supervisor has begun to end, and so waits for the drop of the reservation.
@@ -82,22 +141,30 @@ impl PathReservation {
 
 impl std::fmt::Debug for PathReservation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("PathReservation").field(&self.path).finish()
+        f.debug_tuple("PathReservation").field(&self.task.path).finish()
     }
 }
 
 impl Drop for PathReservation {
     fn drop(&mut self) {
-        self.reservations.paths.lock().remove(&self.path);
-        self.child.settled.set(()).ok();
+        // The supervisor reports the end of a real child. The event precedes that of the next task with this id.
+        if self.task.end.set(ReservedTaskEnd::Dropped).is_ok() {
+            let stopped = LifecycleChange::Stopped { reason: ExitReason::Shutdown };
+            self.reservations.publish(&self.task, stopped);
+        }
+
+        let mut table = self.reservations.table.lock();
+        table.keys.remove(&self.task.id);
+        table.tasks.remove(&self.task.key);
     }
 }
 
 impl PathReservations {
-    pub(super) fn new(supervisor: &Arc<ExitGuard>) -> Self {
+    pub(super) fn new(supervisor: &Arc<ExitGuard>, tree: Weak<dyn TreeOfTasks>) -> Self {
         Self {
             supervisor: Arc::downgrade(supervisor),
-            paths: Mutex::default(),
+            tree,
+            table: Mutex::default(),
             revoked: SetOnce::new(),
         }
     }
@@ -108,39 +175,44 @@ impl PathReservations {
         }
         let supervisor = self.supervisor.upgrade().ok_or(AdminError::Unavailable)?;
 
-        let path = supervisor.end.path().join(&id);
-        let child = match self.paths.lock().entry(path.clone()) {
-            Entry::Vacant(free) => Arc::clone(free.insert(Arc::default())),
-            Entry::Occupied(_) => return Err(AdminError::AlreadyStarted(id)),
-        };
-        Ok(PathReservation { path, child, reservations: Arc::clone(self), _supervisor: supervisor })
-    }
+        let task = Arc::new(ReservedTask::new(supervisor.end.path(), id));
+        self.table.lock().insert(&task)?;
+        self.publish(&task, LifecycleChange::Started);
 
-    /// Makes the task that has reserved an id start its child, and waits for that. Returns at once if no task has the id.
-    pub(super) async fn request_child(&self, id: &ChildId) -> Result<(), AdminError> {
-        let path = self.supervisor.upgrade().map(|supervisor| supervisor.end.path().join(id));
-        let Some(child) = path.and_then(|path| self.paths.lock().get(&path).cloned()) else {
-            return Ok(());
-        };
-
-        child.requested.set(()).ok();
-        timeout(CHILD_TIMEOUT, child.settled.wait()).await.map(drop).map_err(|_elapsed| {
-            AdminError::Refused(
-                "the child is stuck in code that does not await, so nothing was changed: restart the process if that code does not end",
-            )
-        })
-    }
-
-    /// Returns the tasks that block their threads, each with the time for which it has done so.
-    pub(super) fn blocking_tasks(&self) -> BTreeMap<Path, Duration> {
-        let paths = self.paths.lock();
-        if paths.is_empty() {
-            return BTreeMap::new();
+        // Only the supervisor can watch a liveness bound, because the task may block its thread.
+        if self.policy(&task).liveness.is_some() {
+            task.child_requested.set(()).ok();
         }
+        Ok(PathReservation { task, reservations: Arc::clone(self), _supervisor: supervisor })
+    }
 
-        let mut tasks = blocking_reservations();
-        tasks.retain(|path, _| paths.get(path).is_some_and(|child| !child.settled.initialized()));
-        tasks
+    /// Returns the task that a request names, also if that task has its child.
+    pub(super) fn find(&self, target: &Target) -> Option<Arc<ReservedTask>> {
+        let table = self.table.lock();
+        let key = match target {
+            Target::Id(id) => table.keys.get(id)?,
+            Target::Key(key) => key,
+        };
+        table.tasks.get(key).cloned()
+    }
+
+    /// Returns the tasks without a child, in the order of their starts.
+    pub(super) fn list(&self) -> Vec<Arc<ReservedTask>> {
+        self.table.lock().tasks.values().filter(|task| task.stands_for_child()).cloned().collect()
+    }
+
+    /// Describes a task as a child.
+    pub(super) fn info(&self, task: &ReservedTask) -> ChildInfo {
+        ChildInfo {
+            key: task.key,
+            id: task.id.clone(),
+            policy: self.policy(task),
+            state: ChildState::Running,
+            incarnation: TASK_INCARNATION,
+            restarts: 0,
+            last_exit: None,
+            up_for: Some(time_since(task.started_at)),
+        }
     }
 
     /// Ends the code of all reservations, and refuses further ones.
@@ -148,84 +220,68 @@ impl PathReservations {
         // An orderly stop has revoked them before the supervisor is dropped.
         self.revoked.set(()).ok();
     }
+
+    fn policy(&self, task: &ReservedTask) -> ChildPolicy {
+        self.tree.upgrade().map_or(TASK_POLICY, |tree| tree.task_policy(&task.path))
+    }
+
+    fn publish(&self, task: &ReservedTask, change: LifecycleChange) {
+        if let Some(tree) = self.tree.upgrade() {
+            tree.publish_task_event(task.path.clone(), change);
+        }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::future::pending;
-    use std::pin::pin;
-    use std::time::Duration;
+impl ReservedTasks {
+    fn insert(&mut self, task: &Arc<ReservedTask>) -> Result<(), AdminError> {
+        if self.keys.contains_key(&task.id) {
+            return Err(AdminError::AlreadyStarted(task.id.clone()));
+        }
+        self.keys.insert(task.id.clone(), task.key);
+        self.tasks.insert(task.key, Arc::clone(task));
+        Ok(())
+    }
+}
 
-    use tokio::time::timeout;
-
-    use crate::path::{ChildId, Path};
-    use crate::{AdminError, BlockingDetector, ExitReason, Supervisor, TreeOptions, current_path};
-
-    #[tokio::test(start_paused = true)]
-    async fn reservation_gives_one_task_the_path_of_a_child_and_delays_the_end_of_its_supervisor() {
-        for is_killed in [false, true] {
-            let (spec, rooms) = Supervisor::dynamic("rooms", 1).unwrap().split();
-            let root = Supervisor::new("root").unwrap().child(spec);
-            let tree = root.start(TreeOptions::default()).await.unwrap();
-            let id = ChildId::new("blue").unwrap();
-
-            drop(rooms.reserve_path(id.clone()).unwrap());
-            let reservation = rooms.reserve_path(id.clone()).unwrap();
-            let refusal = rooms.reserve_path(id.clone()).unwrap_err();
-            assert_eq!(refusal, AdminError::AlreadyStarted(id.clone()));
-
-            let path = reservation.run(pin!(async { current_path() })).await;
-            assert_eq!(path.unwrap().unwrap().as_str(), "rooms/blue");
-            let panic = reservation.run(pin!(async { panic!("asked to") })).await;
-            assert!(matches!(panic, Err(ExitReason::Panic { .. })), "{panic:?}");
-            assert_eq!(current_path(), None);
-
-            if is_killed {
-                tree.handle().kill_child("rooms").await.unwrap();
-            } else {
-                rooms.stop();
-            }
-            assert_eq!(reservation.run(pending::<()>()).await, Err(ExitReason::Shutdown));
-            assert!(rooms.reserve_path(ChildId::new("red").unwrap()).is_err());
-
-            let mut ended = pin!(rooms.ended());
-            let early = timeout(Duration::from_secs(1), &mut ended).await;
-            assert!(early.is_err(), "the supervisor has ended before the reservation");
-            drop(reservation);
-            ended.await;
-            tree.stop().await;
+impl ReservedTask {
+    fn new(supervisor: &Path, id: ChildId) -> Self {
+        Self {
+            key: ChildKey(NEXT_KEY.fetch_add(1, Ordering::Relaxed)),
+            path: supervisor.join(&id),
+            id,
+            started_at: TokioClock.now(),
+            activity: Mutex::default(),
+            child_requested: SetOnce::new(),
+            end: SetOnce::new(),
         }
     }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn task_that_blocks_its_thread_is_in_the_tree_and_is_not_reported_as_killed() {
-        let _detector = BlockingDetector::start().unwrap();
-        let (spec, halls) = Supervisor::dynamic("halls", 1).unwrap().split();
-        let root = Supervisor::new("root").unwrap().child(spec);
-        let tree = root.start(TreeOptions::default()).await.unwrap();
-        let path = Path::parse("halls/red").unwrap();
+    /// Returns true while the task runs, and the supervisor lists no child for it.
+    pub(super) fn stands_for_child(&self) -> bool {
+        !self.end.initialized()
+    }
 
-        let reservation = halls.reserve_path(ChildId::new("red").unwrap()).unwrap();
-        let (unblock, unblocked) = std::sync::mpsc::sync_channel::<()>(0);
-        let runtime = tokio::runtime::Handle::current();
-        let task = tokio::task::spawn_blocking(move || {
-            runtime.block_on(reservation.run(pin!(async { unblocked.recv().ok() })))
-        });
+    /// Makes the task start its child, and waits for that. A task that blocks its thread starts none meanwhile.
+    pub(super) async fn start_child(&self) -> ReservedTaskEnd {
+        self.child_requested.set(()).ok();
+        *self.end.wait().await
+    }
 
-        let is_shown = async {
-            while tree.snapshot().await.find(&path).is_none() {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        };
-        timeout(Duration::from_mins(1), is_shown).await.expect("the tree does not show the task");
-        let loads = tree.actor_loads(Duration::ZERO).await;
-        assert!(loads[&path].busy_ms.is_some(), "{loads:?}");
-        let refusal = halls.kill_child("red").await.unwrap_err();
-        assert!(matches!(refusal, AdminError::Refused(_)), "{refusal:?}");
-
-        drop(unblock);
-        task.await.unwrap().unwrap();
-        assert_eq!(tree.snapshot().await.find(&path), None);
-        tree.stop().await;
+    /// Returns the load, unless the task has ended. A task gets one message at a time, so none waits here.
+    pub(super) fn load(&self) -> Option<WorkerLoad> {
+        let TaskActivity { handled, busy_since } = *self.activity.lock();
+        self.stands_for_child().then(|| WorkerLoad {
+            mailbox_len: 0,
+            capacity: Mailbox::CAPACITY_DEFAULT,
+            handled,
+            busy_for: busy_since.map(time_since),
+        })
     }
 }
+
+fn time_since(earlier: Instant) -> Duration {
+    TokioClock.now().saturating_duration_since(earlier)
+}
+
+#[cfg(test)]
+mod tests;

@@ -8,10 +8,8 @@ use crate::context::SharedTreeContext;
 use crate::load::{ActorLoad, LoadMeter};
 use crate::metrics::real;
 use crate::path::{ChildId, Path};
-use crate::record::WorkerLoad;
 
-use super::handle::SupervisorHandle;
-use super::record::ChildListing;
+use super::record::{ChildListing, SampledChild};
 
 /// Timeout for the response of one supervisor.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,18 +54,7 @@ pub(super) async fn measure(
         };
         Some((path, load))
     });
-
-    let task_loads = blocking_tasks(tree).map(|(path, blocked_for)| {
-        let load = ActorLoad {
-            mailbox_len: 0,
-            mailbox_capacity: 0,
-            messages: 0,
-            messages_per_s: 0.0,
-            busy_ms: Some(millis(blocked_for)),
-        };
-        (path, load)
-    });
-    loads.chain(task_loads).collect()
+    loads.collect()
 }
 
 /// Takes a sample for the metrics.
@@ -89,23 +76,10 @@ pub(super) async fn update(tree: &SharedTreeContext, meter: &mut LoadMeter) {
                 None => &path,
             };
             let label = if label.as_str().is_empty() { label.name() } else { label.as_str() };
-            meter.add(label, path.clone(), record.status().incarnation, load);
+            meter.add(label, path.clone(), record.incarnation(), load);
         }
     }
-
-    for (path, blocked_for) in blocking_tasks(tree) {
-        let supervisor = path.parent().unwrap_or_default();
-        let label = shared_label(tree, &supervisor).unwrap_or(supervisor);
-        let load =
-            WorkerLoad { mailbox_len: 0, capacity: 0, handled: 0, busy_for: Some(blocked_for) };
-        meter.add(label.as_str(), path, 0, load);
-    }
     meter.end(is_complete);
-}
-
-/// Returns the tasks at reserved paths that block their threads. Such a task cannot start the child that would show its load.
-fn blocking_tasks(tree: &SharedTreeContext) -> impl Iterator<Item = (Path, Duration)> {
-    tree.supervisors().into_iter().flat_map(|record| SupervisorHandle(record).blocking_tasks())
 }
 
 async fn list(tree: &SharedTreeContext) -> TreeListing {
@@ -134,7 +108,9 @@ fn request_counts(tree: &SharedTreeContext, supervisors: &[ChildListing]) -> boo
     let of_program = supervisors.iter().filter(|listing| workload.contains(&listing.path));
 
     let mut is_busy = false;
-    for (_, record) in of_program.flat_map(|listing| &listing.children) {
+    for (_, child) in of_program.flat_map(|listing| &listing.children) {
+        // A task has no mailbox in which messages could hide.
+        let SampledChild::Actor(record) = child else { continue };
         let Some(load) = record.load() else { continue };
         record.request_count();
         is_busy |= load.busy_for.is_some();

@@ -18,13 +18,14 @@ use crate::guard::records_below;
 use crate::load::{ActorLoad, LoadMeter, LoadSeries};
 use crate::os::StopSignals;
 use crate::overrides::{Overrides, PolicyValue};
-use crate::path::Path;
+use crate::path::{ChildId, Path};
 use crate::policy::{ChildKind, Restart, Strategy};
-use crate::proto::{ChildState, LifecycleChange};
+use crate::proto::{ChildState, LifecycleChange, Target};
 use crate::record::Availability;
 use crate::watchdog::StopWatchdog;
 
 use super::handle::SupervisorHandle;
+use super::reservation::TASK_POLICY;
 use super::{machine, sample};
 
 /// Timeout for the response of one supervisor to a snapshot.
@@ -289,7 +290,7 @@ impl Observer {
     #[must_use]
     pub fn policy(&self, path: &Path) -> Option<Vec<PolicyValue>> {
         let tree = self.0.upgrade()?;
-        machine::policy(&tree, path)
+        policy_at(&tree, path)
     }
 
     /// Replaces the overrides of the tree. Running children continue under their new policies, without a restart.
@@ -447,23 +448,6 @@ impl TreeNode {
         }
     }
 
-    /// Returns the node of a task that has reserved its path.
-    const fn task(path: Path) -> Self {
-        Self {
-            path,
-            kind: ChildKind::Worker,
-            state: ChildState::Running,
-            restart: Restart::Permanent,
-            strategy: None,
-            dynamic: false,
-            incarnation: 0,
-            restarts: 0,
-            last_exit: None,
-            up_ms: None,
-            children: Vec::new(),
-        }
-    }
-
     /// Requests the children of every supervisor from this node down. A supervisor that does not
     /// respond in time is shown without children.
     fn with_children(self, tree: Arc<SharedTreeContext>) -> BoxFuture<'static, Self> {
@@ -497,11 +481,24 @@ impl TreeNode {
                 });
             }
 
-            // A task that blocks its thread cannot start the child that would show it.
-            children.extend(supervisor.blocking_tasks().into_keys().map(Self::task));
-
             let strategy = (!supervisor.is_dynamic()).then_some(flags.strategy);
             Self { strategy, dynamic: supervisor.is_dynamic(), children, ..self }
         })
     }
+}
+
+/// Returns the policy in effect at a path.
+fn policy_at(tree: &SharedTreeContext, path: &Path) -> Option<Vec<PolicyValue>> {
+    let machine = |path: &Path| tree.supervisor(path)?.machine();
+    let flags = machine(path).map(|machine| machine.lock().flag_values());
+    let Some(parent) = path.parent() else { return flags };
+
+    let id = ChildId::unchecked(path.name());
+    let supervisor = SupervisorHandle(tree.supervisor(&parent)?);
+    let [own, inherited] = if supervisor.task(&Target::Id(id.clone())).is_some() {
+        machine(&parent)?.lock().unlisted_values(&id, TASK_POLICY)
+    } else {
+        machine(&parent)?.lock().child_values(&id)?
+    };
+    Some([own, flags.unwrap_or_default(), inherited].concat())
 }

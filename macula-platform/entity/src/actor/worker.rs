@@ -1,10 +1,9 @@
 //! Task that runs the turns of one entity, and the child that it starts in the supervisor of its kind.
 //!
 //! A child takes ten times the memory of a task, and most entities never need one. So an entity begins as a task that has
-//! [reserved](PathReservation) its path. The entity becomes a child with its first turn that crashes or is slow, or when a request
-//! to the supervisor names it, and stays one until it leaves memory. The child takes over the running turn. So the supervisor reports
-//! each crash and decides about each restart, and an operator finds a handler that hangs in the tree. To the host, both are the
-//! *actor* of the entity.
+//! [reserved](PathReservation) its path, and that the tree shows as a child. The entity becomes a real child with its first turn that
+//! crashes or is slow, or when its supervisor asks for that, and stays one until it leaves memory. The child takes over the running
+//! turn. So the supervisor reports each crash, and decides about each restart. To the host, both are the *actor* of the entity.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -13,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::path::ChildId;
 use macula_core::supervision::{
     AdminError, ChildKey, ChildSpec, ExitReason, Handle, LocalMessage, PathReservation, PlainActor,
@@ -22,13 +22,13 @@ use parking_lot::Mutex;
 use ractor::{ActorProcessingErr, ActorRef};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 
 use super::handler::{EntityActor, EntityActorState, GivenTurn, TurnFuture};
 use crate::address::EntityAddressInternals as _;
 use crate::proto::host::ActorEvent;
 
-/// Time from which a turn is slow. The `liveness` of a policy counts from then on, for the first slow turn of an entity.
+/// Time from which a turn is slow. Only a child obeys a `liveness` that a reload has added, and is reported when it is stuck.
 const SLOW_TURN_MIN: Duration = Duration::from_millis(500);
 
 /// Shortest delay before a request to the supervisor is repeated.
@@ -64,9 +64,9 @@ struct EntityChild(Arc<EntityActor>);
 
 /// Reason why the task of an entity starts its child.
 enum ChildNeed {
-    /// A turn is slow or has crashed, or a request has named the entity meanwhile.
+    /// A turn is slow or has crashed, or the supervisor has asked for the child meanwhile.
     Turn(TurnFuture),
-    /// A request has named the idle entity.
+    /// The supervisor has asked for the child of the idle entity.
     Request,
 }
 
@@ -161,6 +161,8 @@ impl EntityTask {
                 given = self.slot.take() => given,
             };
 
+            let began = TokioClock.now();
+            reservation.note_busy(began);
             let mut turn = self.actor.begin(given, state.take());
             tokio::select! {
                 biased;
@@ -168,9 +170,10 @@ impl EntityTask {
                     Ok(next) => state = Some(next),
                     Err(error) => return ChildNeed::Turn(crashed_turn(error)),
                 },
-                () = sleep(SLOW_TURN_MIN) => return ChildNeed::Turn(turn),
+                () = sleep_until((began + SLOW_TURN_MIN).into()) => return ChildNeed::Turn(turn),
                 () = &mut requested => return ChildNeed::Turn(turn),
             }
+            reservation.note_idle();
         }
     }
 

@@ -37,7 +37,8 @@ async fn entity_is_a_child_only_from_a_crash_or_a_slow_turn_until_it_leaves_memo
     on("crashing", AccountOp::Panic(1)).await.unwrap_err();
     assert_eq!(on("slow", slow(600, AccountOp::Append(1))).await, Ok((1, Some(1))));
     assert_eq!(cluster.probe.lock().runs, 4, "the child has begun the slow turn again");
-    assert_eq!(children(&cluster).await, ["crashing", "slow"]);
+    // The real children come before the tasks.
+    assert_eq!(children(&cluster).await, ["crashing", "slow", "quick", "refusing"]);
 
     for id in ["crashing", "slow"] {
         on(id, AccountOp::Append(2)).await.unwrap();
@@ -47,6 +48,24 @@ async fn entity_is_a_child_only_from_a_crash_or_a_slow_turn_until_it_leaves_memo
     sleep(secs(6)).await;
     assert_eq!(cluster.instances(), 0);
     assert!(children(&cluster).await.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn healthy_entity_has_a_load_in_the_tree() {
+    let cluster = AccountCluster::of(1).await;
+    let path = Path::parse(&format!("{KIND}/a")).unwrap();
+    let load = async || cluster.hosts[&11].tree.actor_loads(ms(0)).await[&path];
+
+    call(&cluster.caller, "a", AccountOp::Read).await.unwrap();
+    let idle = load().await;
+    assert_eq!((idle.messages, idle.busy_ms), (1, None));
+
+    let measure = async {
+        handler_runs(&cluster).await;
+        load().await
+    };
+    let (_, busy) = tokio::join!(call(&cluster.caller, "a", slow(400, AccountOp::Read)), measure);
+    assert!(busy.messages == 2 && busy.busy_ms.is_some(), "{busy:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -76,9 +95,8 @@ async fn first_crash_of_an_entity_is_an_event_of_the_tree_with_its_reason() {
 async fn operator_kills_a_handler_that_hangs() {
     let cluster = AccountCluster::of(1).await;
     let kill = async {
-        while children(&cluster).await.is_empty() {
-            sleep(ms(100)).await;
-        }
+        handler_runs(&cluster).await;
+        sleep(secs(1)).await;
         supervisor(&cluster).kill_child("a").await.unwrap();
     };
 
@@ -95,7 +113,7 @@ async fn operator_kills_or_restarts_a_healthy_entity_by_its_path() {
     for id in ["killed", "restarted"] {
         call(&cluster.caller, id, AccountOp::Append(1)).await.unwrap();
     }
-    assert!(children(&cluster).await.is_empty());
+    assert_eq!(children(&cluster).await, ["killed", "restarted"]);
 
     supervisor(&cluster).kill_child("killed").await.unwrap();
     supervisor(&cluster).restart_running("restarted").await.unwrap();

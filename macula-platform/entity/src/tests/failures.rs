@@ -228,6 +228,7 @@ async fn expired_entity_leaves_no_row_and_no_actor() {
     sleep(600 * SECOND).await;
     assert_eq!(cluster.memory.rows.lock().keys().next(), None);
     assert_eq!(cluster.instances(), 0);
+    assert_eq!(cluster.hosts[&11].tree.snapshot().await.len(), 3);
 }
 
 #[tokio::test(start_paused = true)]

@@ -80,6 +80,7 @@ async fn node_keeps_its_limit_of_entities_and_refuses_only_if_all_are_busy() {
         }
     }
     assert_eq!(cluster.instances(), 4);
+    assert_eq!(cluster.hosts[&11].tree.snapshot().await.len(), 3 + 4);
     let busy = spawn_calls(
         &cluster,
         (0..5).map(|id| (id.to_string(), AccountOp::Slow(100, Box::new(AccountOp::Read)))),

@@ -11,6 +11,7 @@ pub(crate) mod replies;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use litemap::LiteMap;
 use macula_core::wire::{self, BodyError};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -51,9 +52,9 @@ pub(crate) struct EntityRecord {
     pub(crate) reminders: BTreeMap<String, ReminderEntry>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) expires_ms: Option<u64>,
-    /// Calls of each client.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    sessions: BTreeMap<u64, CallerSession>,
+    /// Calls of each client. Most entities have one, for which a B-tree would take half a kilobyte.
+    #[serde(skip_serializing_if = "LiteMap::is_empty")]
+    sessions: LiteMap<u64, CallerSession>,
     /// Replies by the key of `once`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     once: BTreeMap<String, KeyedReply>,

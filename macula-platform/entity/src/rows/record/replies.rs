@@ -2,9 +2,8 @@
 //!
 //! The newest replies are in the record. The older ones move to rows of their own, each a record with one entry.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use litemap::LiteMap;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -56,7 +55,7 @@ impl ReplyOverflow {
 pub(super) struct CallerSession {
     done_below: u64,
     #[serde(deserialize_with = "known_outcomes")]
-    outcomes: BTreeMap<u64, Result<Bytes, Error>>,
+    outcomes: LiteMap<u64, Result<Bytes, Error>>,
     until_ms: u64,
 }
 
@@ -78,7 +77,7 @@ impl CallerSession {
     fn shrink(&mut self, len_max: usize) {
         let mut len = self.len();
         let discarded = discarded_outcome();
-        for outcome in self.outcomes.values_mut() {
+        for (_, outcome) in &mut self.outcomes {
             if len > len_max
                 && let Some(saved) = outcome_len(outcome).checked_sub(outcome_len(&discarded))
             {
@@ -88,12 +87,19 @@ impl CallerSession {
         }
 
         // If even the short errors are too many, the oldest calls count as given up.
-        while len > len_max
-            && let Some((serial, outcome)) = self.outcomes.pop_first()
-        {
-            len -= outcome_len(&outcome);
+        for (serial, outcome) in &self.outcomes {
+            if len <= len_max {
+                break;
+            }
+            len -= outcome_len(outcome);
             self.done_below = serial.saturating_add(1);
         }
+        self.remove_done();
+    }
+
+    /// Removes the outcomes for which the client no longer waits.
+    fn remove_done(&mut self) {
+        self.outcomes.retain(|serial, _| *serial >= self.done_below);
     }
 }
 
@@ -136,7 +142,7 @@ impl EntityRecord {
     pub(crate) fn acknowledge(&mut self, call: &CallAttempt) {
         if let Some(session) = self.sessions.get_mut(&call.id.client) {
             session.done_below = session.done_below.max(call.done_below);
-            session.outcomes.retain(|serial, _| *serial >= session.done_below);
+            session.remove_done();
         }
     }
 
@@ -148,8 +154,13 @@ impl EntityRecord {
         now_ms: u64,
         once_ttl_ms: u64,
     ) {
-        let new = CallerSession { done_below: call.done_below, ..CallerSession::default() };
-        let session = self.sessions.entry(call.id.client).or_insert(new);
+        // Most clients have one call to an entity at a time.
+        let new = || CallerSession {
+            done_below: call.done_below,
+            outcomes: LiteMap::with_capacity(1),
+            until_ms: 0,
+        };
+        let session = self.sessions.entry(call.id.client).or_insert_with(new);
         session.outcomes.insert(call.id.serial, outcome.clone());
         session.until_ms = now_ms.saturating_add(millis(SESSION_TTL));
 
@@ -180,14 +191,14 @@ impl EntityRecord {
     ) -> Option<usize> {
         let session =
             self.sessions.get(&call.id.client).filter(|session| session.until_ms > now_ms)?;
-        let kept = session.outcomes.range(from_serial..).map(|(_, outcome)| outcome_len(outcome));
-        Some(ENTRY_OVERHEAD + kept.sum::<usize>())
+        let kept = session.outcomes.iter().filter(|(serial, _)| **serial >= from_serial);
+        Some(ENTRY_OVERHEAD + kept.map(|(_, outcome)| outcome_len(outcome)).sum::<usize>())
     }
 
     /// Removes the replies with a key, and the content of all other outcomes. A retry of their calls is still not handled again.
     pub(crate) fn erase_replies(&mut self) {
         self.once.clear();
-        for outcome in self.sessions.values_mut().flat_map(|session| session.outcomes.values_mut())
+        for (_, outcome) in self.sessions.iter_mut().flat_map(|(_, session)| &mut session.outcomes)
         {
             *outcome = Err(Error::Unknown(ERASED.to_owned()));
         }
@@ -280,15 +291,21 @@ impl EntityRecord {
         let mut row = Self::default();
         match key {
             ReplyKey::Once(key) => row.once.extend(self.once.remove_entry(key)),
-            ReplyKey::Client(client) => row.sessions.extend(self.sessions.remove_entry(client)),
+            ReplyKey::Client(client) => {
+                if let Some(mut session) = self.sessions.remove(client) {
+                    session.shrink(session_len_max);
+                    row.sessions.insert(*client, session);
+                }
+            }
         }
-        row.sessions.values_mut().for_each(|session| session.shrink(session_len_max));
         row
     }
 
     /// Adds the entries of a row.
     pub(crate) fn add_replies(&mut self, row: Self) {
-        self.sessions.extend(row.sessions);
+        for (client, session) in row.sessions {
+            self.sessions.insert(client, session);
+        }
         self.once.extend(row.once);
     }
 }
@@ -318,16 +335,16 @@ pub(crate) fn discarded_outcome() -> Result<Bytes, Error> {
 /// Reads an error of a later release as an unknown outcome, so that its call is not handled again.
 fn known_outcomes<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<BTreeMap<u64, Result<Bytes, Error>>, D::Error> {
+) -> Result<LiteMap<u64, Result<Bytes, Error>>, D::Error> {
     let known = |error| match error {
         StoredVariant::Known(error) => error,
         StoredVariant::Unknown(IgnoredAny) => {
             Error::Unknown("the call has ended with an error of a later release".to_owned())
         }
     };
-    let stored = BTreeMap::<u64, Result<Bytes, StoredVariant<Error>>>::deserialize(deserializer)?;
+    let stored = LiteMap::<u64, Result<Bytes, StoredVariant<Error>>>::deserialize(deserializer)?;
 
-    let mut outcomes = BTreeMap::new();
+    let mut outcomes = LiteMap::with_capacity(stored.len());
     for (serial, outcome) in stored {
         outcomes.insert(serial, outcome.map_err(known));
     }

@@ -55,6 +55,7 @@ async fn single_job_takes_two_requests_and_three_after_a_pause() {
         let mut pulls = BTreeSet::new();
         take_requests(&cluster, &mut pulls);
         end_rest(&cluster).await;
+        take_requests(&cluster, &mut pulls);
 
         for (token, options) in (1..=11).zip(JOB_OPTIONS.into_iter().cycle()) {
             sleep(pause).await;
@@ -64,8 +65,8 @@ async fn single_job_takes_two_requests_and_three_after_a_pause() {
             }
 
             // The first job follows the pause of `end_rest`.
-            let requests = take_requests(&cluster, &mut pulls);
-            assert!(token == 1 || requests == count, "job {token} has taken {requests} requests");
+            let expected = if token == 1 { 3 } else { count };
+            assert_eq!(take_requests(&cluster, &mut pulls), expected, "job {token}");
         }
     }
 }

@@ -353,10 +353,9 @@ fn histories_detect_skipped_syncs() {
 #[needs(slow_tier)]
 #[test]
 fn histories_detect_clock_drift_beyond_lease_margin() {
-    // Even seeds have three voters, and odd ones five.
-    for first in [0, 1] {
-        let mut seeds = (first..20).step_by(2);
-        let why = seeds.find_map(|seed| in_virtual_time(run(seed, Some(Bug::WildClocks))).err());
-        assert!(why.as_ref().is_some_and(|why| why.contains("linearizable")), "{why:?}");
+    // Three and five voters.
+    for seed in [0, 1] {
+        let why = in_virtual_time(run(seed, Some(Bug::WildClocks))).unwrap_err();
+        assert!(why.contains("linearizable"), "{why}");
     }
 }

@@ -89,7 +89,7 @@ impl NoticeDemand {
     }
 
     fn release(&mut self) -> Option<FollowerProgress> {
-        let notice = self.withheld.filter(|_| self.awaited.is_some())?;
+        let (Some(notice), Some(_awaited)) = (self.withheld, self.awaited) else { return None };
         self.on_told(notice);
         Some(notice)
     }

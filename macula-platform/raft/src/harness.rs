@@ -274,7 +274,7 @@ impl RequestClient for From {
             wires.carry(node, self.1, response.as_ref().map_or(0, Vec::len)).await;
             wires.runs(self.1).await;
             tokio::time::sleep(LATENCY).await;
-            response.filter(|_| !self.is_cut(node)).map(Bytes::from)
+            if self.is_cut(node) { None } else { response.map(Bytes::from) }
         })
     }
 

@@ -6,6 +6,7 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::raft::AppendEntriesResponse::HigherVote;
 
 use super::frames::AppendOutcome;
+use super::metrics::APPEND_CALLS;
 use super::network::{RaftPeerClient, RaftPeerError};
 use super::types::{MemberId, Types, Vote};
 use super::wire::{self, RaftRequestBody, RaftResponse};
@@ -17,6 +18,7 @@ pub(super) async fn append(
     request: AppendEntriesRequest<Types>,
     timeout: Duration,
 ) -> Result<AppendOutcome, RaftPeerError> {
+    ::metrics::counter!(APPEND_CALLS).increment(1);
     match member.request(RaftRequestBody::Append(request), timeout).await? {
         // This response cannot say that nothing waits for the entries.
         RaftResponse::Appended(response) => Ok(AppendOutcome { response, is_awaited: true }),

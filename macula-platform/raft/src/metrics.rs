@@ -21,6 +21,8 @@ macula_core::metrics! {
     pub(super) Gauge COPIED = "macula_raft_snapshot_received_ratio";
     /// Proposals to this voter, by outcome.
     pub(super) Counter PROPOSALS = "macula_raft_proposals_total";
+    /// Requests of this leader that needed a call in place of a cheaper frame: for long entries, an earlier release, or a lost connection.
+    pub(super) Counter APPEND_CALLS = "macula_raft_append_calls_total";
     /// Elections that this voter started, by reason: silence of the leader, or transfer of leadership.
     pub(super) Counter ELECTIONS = "macula_raft_elections_total";
     /// Duration of writes to the log, with the sync to disk.

@@ -272,7 +272,7 @@ impl SharedLog {
         self.has_given_up.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn has_given_up(&self) -> bool {
+    pub(crate) fn has_given_up(&self) -> bool {
         self.has_given_up.load(Ordering::Relaxed)
     }
 

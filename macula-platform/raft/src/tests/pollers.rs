@@ -108,3 +108,14 @@ async fn log_is_written_by_its_own_thread_which_ends_with_the_member() {
     // The thread holds the log, and the log its storage.
     until(|| Arc::strong_count(&volume.threads) == 1).await;
 }
+
+#[test]
+fn log_closes_its_files_with_the_runtime_although_its_thread_goes_on() {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+    let files = Memory::default();
+    let log = runtime.block_on(async { super::open(&files).unwrap() });
+    assert!(!log.has_given_up());
+
+    drop(runtime);
+    assert!(log.has_given_up());
+}

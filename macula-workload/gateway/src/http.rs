@@ -259,7 +259,7 @@ fn call_frame(
     body: Option<Box<RawValue>>,
 ) -> ClientResult<CallFrame> {
     // The id of an entity comes last, because it may have slashes.
-    let before_id = path.match_indices('/').nth(1).filter(|_| group == "entities");
+    let before_id = if group == "entities" { path.match_indices('/').nth(1) } else { None };
     let (name, to) = match before_id.map(|(slash, _)| path.split_at(slash)) {
         Some((name, rest)) => (name, rest.strip_prefix('/').map(str::to_owned)),
         None => (path, None),

@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(super) mod availability;
 mod batches;
 mod forwarding;
+mod gathering;
 mod history;
 pub mod lease_timers;
 mod leases;

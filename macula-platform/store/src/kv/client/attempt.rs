@@ -86,7 +86,7 @@ impl KvAttempt<'_> {
     fn local_server(self, parts: &StoreClientParts) -> Option<&StoreServer> {
         // Administration requests always pass the access rules, even on this node.
         let is_local = self.via.unwrap_or(self.to) == parts.node && !self.request.is_admin();
-        parts.local.as_ref().filter(|_| is_local)
+        if is_local { parts.local.as_ref() } else { None }
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Commands are proposed at once if the log has no entry in flight. Otherwise they wait for that entry, as they would in the
 //! replication, which has one request in flight to each member. All commands that have waited then share one entry, and so
-//! one request to each member and one sync. Each command keeps its conditions, its session and its result.
+//! one request to each member and one sync. Each command keeps its conditions, its session and its result. While the log is
+//! crowded, that entry also [waits briefly](super::gathering) for the senders that have just got their responses.
 //!
 //! No request waits for the task of another one, which may be cancelled or run on a blocked runtime: the log shows whether an
 //! entry is in flight, and a task on the node's runtime proposes the merged entry.
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
+use super::gathering::{Gathering, WriteCrowd};
 use super::leases::APPLY_TIMEOUT;
 use crate::kv::state::KvMember;
 use crate::kv::state::log_entry::{merged_entry, shared_entry};
@@ -34,6 +36,9 @@ const SLOW_ENTRIES_MAX: u64 = 4;
 /// Maximum size of an entry that is merged from several requests, in bytes.
 const MERGED_LEN_MAX: usize = 256 << 10;
 
+/// Size of an entry from which it waits for no further requests, in bytes. Its own bytes then cost more than its syncs and packets.
+const GATHERED_LEN_MAX: usize = 32 << 10;
+
 /// Maximum number of requests that join the first one of a merged entry.
 const JOINED_REQUESTS_MAX: usize = 256;
 
@@ -42,6 +47,7 @@ const JOINED_REQUESTS_MAX: usize = 256;
 pub(super) struct EntryProposer {
     /// Merged entry that was begun last.
     open: Mutex<Option<OpenEntry>>,
+    crowd: Mutex<WriteCrowd>,
     /// Number of slow entries in a row.
     slow_count: AtomicU64,
     /// Runtime of the node.
@@ -54,6 +60,16 @@ struct OpenEntry {
     requests: mpsc::Sender<WaitingCommands>,
     /// Size so far, in bytes.
     len: usize,
+}
+
+/// Request that counts as waiting for its response while this exists.
+#[derive(Debug)]
+pub(super) struct CountedWrite<'a>(&'a EntryProposer);
+
+impl Drop for CountedWrite<'_> {
+    fn drop(&mut self) {
+        self.0.crowd.lock().on_response();
+    }
 }
 
 /// Commands of one request, as a shared entry.
@@ -78,16 +94,32 @@ impl SharedCommands {
 impl EntryProposer {
     pub(super) fn new() -> Arc<Self> {
         let runtime = Handle::try_current().ok();
-        Arc::new(Self { open: Mutex::default(), slow_count: AtomicU64::new(0), runtime })
+        Arc::new(Self {
+            open: Mutex::default(),
+            crowd: Mutex::default(),
+            slow_count: AtomicU64::new(0),
+            runtime,
+        })
     }
 
-    /// Returns the index of the last entry in flight, if commands should wait for it.
+    /// Counts a request whose commands are about to be proposed.
+    pub(super) fn begin_request(&self) -> CountedWrite<'_> {
+        self.crowd.lock().on_request();
+        CountedWrite(self)
+    }
+
+    /// Returns the index of the last entry, if commands should wait for that entry or for further requests.
     pub(super) fn awaited_entry(&self, member: &KvMember) -> Option<u64> {
         if self.slow_count.load(Ordering::Relaxed) >= SLOW_ENTRIES_MAX {
             return None;
         }
+
         let (last, _term) = member.last_entry()?;
-        (last > *member.applied().borrow()).then_some(last)
+        let is_in_flight = last > *member.applied().borrow();
+        // The open entry may still gather, although the last one has ended longer ago.
+        let is_open = || self.open.lock().as_ref().is_some_and(|open| !open.requests.is_closed());
+        let expects_more = || self.crowd.lock().expects_more(timer::now());
+        (is_in_flight || is_open() || expects_more()).then_some(last)
     }
 
     /// Proposes an entry at once, and waits for its result.
@@ -96,6 +128,7 @@ impl EntryProposer {
         member: &KvMember,
         entry: Bytes,
     ) -> Result<Bytes, KvErrorResponse> {
+        self.crowd.lock().on_proposed();
         let began = timer::now();
         let timeout = APPLY_TIMEOUT + transfer_time(entry.len());
         let applied = tokio::select! {
@@ -108,7 +141,9 @@ impl EntryProposer {
             }
         };
 
-        if timer::now() - began > WAIT_MAX {
+        let now = timer::now();
+        self.crowd.lock().on_applied(now, now - began);
+        if now - began > WAIT_MAX {
             self.slow_count.fetch_add(1, Ordering::Relaxed);
         } else {
             self.slow_count.store(0, Ordering::Relaxed);
@@ -172,7 +207,7 @@ impl EntryProposer {
         self.runtime.clone().unwrap_or_else(Handle::current).spawn(merging);
     }
 
-    /// Waits for the entry at the index `awaited`, and then commits the requests that have come by then as one entry.
+    /// Waits for the entry at the index `awaited` and for the expected requests, and then commits all that have come as one entry.
     async fn merge(
         self: Arc<Self>,
         member: KvMember,
@@ -183,8 +218,16 @@ impl EntryProposer {
         let mut applied = member.applied();
         drop(tokio::time::timeout(WAIT_MAX, applied.wait_for(|index| *index >= awaited)).await);
 
-        joined.close();
         let mut requests = vec![first];
+        let gathering = self.crowd.lock().gathering();
+        if let Some(Gathering { count, timeout }) = gathering {
+            let gathered = tokio::time::timeout(timeout, gather(&mut requests, &mut joined, count));
+            if gathered.await.is_err() {
+                self.crowd.lock().on_timeout();
+            }
+        }
+
+        joined.close();
         while let Some(request) = joined.recv().await {
             requests.push(request);
         }
@@ -203,6 +246,22 @@ impl EntryProposer {
         for WaitingCommands { commands, respond } in requests {
             drop(respond.send(responses.by_ref().take(commands.count).collect()));
         }
+    }
+}
+
+/// Adds requests until there are `count` of them, or until they are large.
+async fn gather(
+    requests: &mut Vec<WaitingCommands>,
+    joined: &mut mpsc::Receiver<WaitingCommands>,
+    count: usize,
+) {
+    let mut len: usize = requests.iter().map(|request| request.commands.entry.len()).sum();
+    while requests.len() < count
+        && len < GATHERED_LEN_MAX
+        && let Some(request) = joined.recv().await
+    {
+        len += request.commands.entry.len();
+        requests.push(request);
     }
 }
 

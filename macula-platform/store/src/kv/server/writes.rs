@@ -110,8 +110,10 @@ impl StoreServer {
         apply: &Apply,
     ) -> Result<KvResponse, KvErrorResponse> {
         let command = apply.command();
-        let compact = CompactPut::of(apply.header(), command)
-            .filter(|_| apply.is_blind && self.shares_entries(member));
+        let compact = match CompactPut::of(apply.header(), command) {
+            Some(put) if apply.is_blind && self.shares_entries(member) => Some(put),
+            _ => None,
+        };
         let mut encoded = match compact {
             Some(put) => put.encode(),
             None => encode_for_log(apply, caller.node())?,
@@ -119,6 +121,8 @@ impl StoreServer {
 
         let mut admission = self.admission(member, caller, encoded.len())?;
         admission.admit(command).await?;
+        let proposer = &self.0.proposer;
+        let _present = proposer.begin_request();
 
         let form = if is_wide(command)
             && let Some(parts) = Box::pin(self.divided(member, caller, apply)).await?
@@ -134,7 +138,6 @@ impl StoreServer {
         };
         drop(encoded);
 
-        let proposer = &self.0.proposer;
         match form {
             EntryForm::Own(entry) => proposer.commit(member, entry).await.map(KvResponse::Applied),
             EntryForm::Shared { parts, result_index } => {
@@ -144,7 +147,7 @@ impl StoreServer {
         }
     }
 
-    /// Returns true if a command of `len` bytes waits for the entry in flight, and shares the next one with other requests.
+    /// Returns true if a command of `len` bytes waits, and shares the next entry with other requests.
     fn is_merged(&self, member: &KvMember, command: &Command, len: usize) -> bool {
         let Command::Txn(txn) = command else { return false };
         if len > SHARED_COMMAND_LEN_MAX || self.0.proposer.awaited_entry(member).is_none() {
@@ -225,6 +228,7 @@ impl StoreServer {
         }
 
         let proposer = &self.0.proposer;
+        let _present = proposer.begin_request();
         let committed = if form == BatchForm::Shared && !logged.is_empty() {
             let commands = SharedCommands::new(&logged);
             drop(logged);

@@ -195,6 +195,34 @@ async fn write_waits_for_no_caller_that_is_blocked_or_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn busy_senders_share_each_entry_and_the_last_one_waits_for_them_only_once() {
+    const ROUNDS: u64 = 100;
+    let cluster = MergingCluster::sharing().await;
+    let [kv, ..] = &cluster.clients;
+    let time_of_put = async || {
+        let began = timer::now();
+        kv.put("key", "1").await.unwrap();
+        timer::now() - began
+    };
+    let alone = time_of_put().await;
+
+    // The senders begin at different times, so each would find the entry of another one in flight.
+    let send = async |(kv, number): (&Kv, u32)| {
+        tokio::time::sleep(raft::harness::LATENCY * number).await;
+        for _ in 0..ROUNDS {
+            kv.put("key", "1").await.unwrap();
+        }
+    };
+    let before = cluster.last_index();
+    join_all(cluster.clients.iter().zip(0..).map(send)).await;
+    let entries = cluster.last_index() - before;
+    assert!(entries <= ROUNDS + 10, "{entries} entries for {ROUNDS} rounds");
+
+    time_of_put().await;
+    assert_eq!(time_of_put().await, alone);
+}
+
+#[tokio::test(start_paused = true)]
 async fn writes_wait_for_no_entry_between_distant_voters() {
     let cluster = MergingCluster::sharing().await;
     let wires = &cluster.world.group.wires;

@@ -3,6 +3,7 @@
 mod commit_metrics;
 mod handler;
 mod lease_renewer;
+mod outbox_task;
 mod placement_client;
 mod reports;
 mod shard_log;
@@ -24,13 +25,13 @@ use macula_core::path::InvalidId;
 use macula_core::stopping::{DrainHold, DrainSignal};
 use macula_core::supervision::{ChildSpec, Shutdown, SupervisorHandle, Worker};
 use macula_platform_store::kv::command::Revision;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::address::{EntityAddress, SYSTEM_KIND, check_kind};
 use crate::config::KindOptions;
 use crate::error::{EntityStoreError, Error};
+use crate::forwarding::settle;
 use crate::kind::KindRuntime;
 use crate::labels::check::LabelChecker;
 use crate::labels::deploys::withdraw_changed_labels;
@@ -41,21 +42,25 @@ use crate::placement::directory::{TableView, owner_in};
 use crate::proto::host::{self, KindReport, ShardHost};
 use crate::proto::placement::{self, ShardPlacement};
 use crate::proto::{EntityNode, Input, Output};
+use crate::rows::outbox::{self, MessageLink};
 use crate::rows::projection::ProjectionKeys;
 use crate::rows::{self, usage};
 use crate::runtime::EntityRuntime;
 use crate::runtime::condition::HostOperation;
 use crate::service;
+use crate::store::scan::RowScan;
+use crate::store::servers::StoreServerId;
 use crate::store::{EntityStore, StoreCommit};
 use crate::turn::EntityBehavior;
 use crate::wire::{Request, Response, StoreMarker};
 use commit_metrics::CommitMetrics;
 use handler::{EntityActor, GivenTurn};
 use lease_renewer::HostLeaseRenewer;
+use outbox_task::{NotedLinks, OutboxTask};
 use placement_client::PlacementClient;
 use reports::ActorReports;
 use shard_log::ShardLog;
-use store_check::StoreCheck;
+use store_check::{CheckedStore, StoreCheck, report_servers};
 use worker::EntityWorker;
 
 /// Id of the host in its supervisor.
@@ -193,8 +198,9 @@ struct HostEffects {
     voters: PlacementClient,
     renewer: HostLeaseRenewer,
     shard_log: ShardLog,
-    /// Store that has last passed its check.
-    store: Arc<Mutex<Option<Arc<dyn EntityStore>>>>,
+    store: CheckedStore,
+    /// Way to the task that forwards messages, once the host has had a store with several servers.
+    outbox: Option<Arc<NotedLinks>>,
     /// The fixed hasher repeats the order in which the workers are dropped.
     workers: HashMap<u64, EntityWorker, BuildHasherDefault<DefaultHasher>>,
     reports: Arc<ActorReports>,
@@ -227,7 +233,8 @@ impl HostEffects {
             voters,
             runtime,
             shard_log: ShardLog::default(),
-            store: Arc::default(),
+            store: CheckedStore::default(),
+            outbox: None,
             workers: HashMap::default(),
             reports: Arc::new(ActorReports::new(inbox.clone(), Arc::clone(&placement.stalls))),
             commit_metrics: Arc::new(CommitMetrics::new()),
@@ -261,17 +268,23 @@ impl HostEffects {
         input: impl FnOnce(Result<T, EntityStoreError>) -> host::Input + Send + 'static,
     ) {
         let runtime = self.runtime.clone();
-        let store = self.store.lock().clone();
+        let inbox = self.inbox.clone();
+        let store = self.store.get();
         runtime.0.condition.lock().note_request(TokioClock.now());
         self.spawn(async move {
-            let result = match store {
-                Some(store) => operation(store).await,
+            let result = match &store {
+                Some(store) => operation(Arc::clone(store)).await,
                 None => Err(EntityStoreError::Failed("it is not open".to_owned())),
             };
 
-            // A store that refuses an earlier owner works.
-            let failure = result.as_ref().err().filter(|error| **error != EntityStoreError::Fenced);
-            let failure = failure.cloned();
+            // The operation may have found that a server is down, or that partitions have moved.
+            if result.is_err()
+                && let Some(servers) = store.and_then(|store| store.servers())
+            {
+                report_servers(&runtime, &inbox, Some(servers));
+            }
+
+            let failure = result.as_ref().err().filter(|error| error.is_failure()).cloned();
             let input = input(result);
             let operation = match input {
                 host::Input::Acquired(..) => HostOperation::Acquire,
@@ -338,7 +351,7 @@ impl HostEffects {
         let check = StoreCheck {
             runtime: self.runtime.clone(),
             inbox: self.inbox.clone(),
-            store: Arc::clone(&self.store),
+            store: self.store.clone(),
         };
         self.spawn_for_placement(async move {
             let (marker, revision) = marker.unzip();
@@ -364,7 +377,7 @@ impl HostEffects {
     fn apply_host(&mut self, output: host::Output) {
         match output {
             host::Output::Respond(responder, response) => responder.0(response),
-            host::Output::Acquire(fences) => self.acquire(fences),
+            host::Output::Acquire(server, fences) => self.acquire(server, fences),
             host::Output::Load(id) => {
                 let key = rows::state(&id.address);
                 self.use_store(
@@ -387,7 +400,7 @@ impl HostEffects {
             host::Output::StartActor(id) => self.start_actor(id),
             host::Output::Run(number, mut turn) => {
                 if let Some(rows) = &mut turn.rows {
-                    Arc::make_mut(rows).store.clone_from(&self.store.lock());
+                    Arc::make_mut(rows).store = self.store.get();
                 }
                 if let Some(worker) = self.workers.get(&number) {
                     worker.run(GivenTurn { turn, report: self.reports.open_turn() });
@@ -395,6 +408,7 @@ impl HostEffects {
             }
             host::Output::StopActor(number) => drop(self.workers.remove(&number)),
             host::Output::Notify(receivers) => self.notify(receivers),
+            host::Output::Forward(links) => self.forward(links),
             host::Output::Changed((node, all)) => self.send_changes(node, all),
             host::Output::Publish(topic, body) => {
                 self.runtime.0.parts.publisher.publish(&topic, body);
@@ -429,13 +443,26 @@ impl HostEffects {
 
     fn read_page(&mut self, purpose: host::RangePurpose, keys: Range<String>, rows_max: usize) {
         if matches!(purpose, host::RangePurpose::Upkeep(..)) {
-            let is_wide = self.store.lock().as_ref().is_some_and(|it| it.takes_wide_commits());
+            let is_wide = self.store.get().is_some_and(|it| it.takes_wide_commits());
             self.inbox.push_unbounded(Input::Host(host::Input::WideCommits(is_wide)));
         }
-        self.use_store(
-            move |store| async move { store.range(keys.start, keys.end, rows_max).await },
-            |page| host::Input::Range(purpose, page),
-        );
+
+        let closed = match &purpose {
+            host::RangePurpose::ClosedInbox(id) => Some(id.address.clone()),
+            _ => None,
+        };
+        let is_sweep = matches!(purpose, host::RangePurpose::Inboxes(_));
+        let read = move |store: Arc<dyn EntityStore>| async move {
+            if let Some(address) = &closed {
+                Box::pin(settle(&*store, Some(address))).await?;
+            }
+            if is_sweep {
+                let scan = RowScan::between(&*store, keys.start, keys.end).page_rows(rows_max);
+                return Box::pin(scan.available().first_page()).await;
+            }
+            store.range(keys.start, keys.end, rows_max).await
+        };
+        self.use_store(read, |page| host::Input::Range(purpose, page));
     }
 
     fn commit(&mut self, number: u64, commit: StoreCommit) {
@@ -454,7 +481,12 @@ impl HostEffects {
         );
     }
 
-    fn acquire(&mut self, fences: Vec<String>) {
+    fn acquire(&mut self, server: StoreServerId, fences: Vec<String>) {
+        // The earlier owners of these shards may have left messages, which the sweeps of that task find.
+        if self.store.get().is_some_and(|store| store.servers().is_some()) {
+            self.forward(Vec::new());
+        }
+
         let runtime = self.runtime.clone();
         self.use_store(
             |store| async move {
@@ -464,8 +496,24 @@ impl HostEffects {
                 runtime.0.keeper_writes.fetch_add(1, Ordering::Release);
                 epoch
             },
-            host::Input::Acquired,
+            move |epoch| host::Input::Acquired(server, epoch),
         );
+    }
+
+    /// Gives some links to the task that forwards messages, and starts that task if necessary.
+    fn forward(&mut self, links: Vec<MessageLink>) {
+        let outbox = self.outbox.get_or_insert_with(|| {
+            let noted = Arc::<NotedLinks>::default();
+            let task = OutboxTask::new(
+                self.runtime.clone(),
+                self.inbox.clone(),
+                self.store.clone(),
+                Arc::clone(&noted),
+            );
+            self.tasks.spawn(task.run());
+            noted
+        });
+        outbox.add(links);
     }
 
     fn notify(&mut self, receivers: Vec<EntityAddress>) {
@@ -553,7 +601,7 @@ async fn measured_commit(
     metrics: Arc<CommitMetrics>,
 ) -> Result<(), EntityStoreError> {
     let began = TokioClock.now();
-    let result = store.commit(commit).await;
+    let result = store.commit(outbox::divert(&*store, commit)).await;
     if time_min_ms > 0 {
         tokio::time::sleep_until((began + Duration::from_millis(time_min_ms)).into()).await;
     }

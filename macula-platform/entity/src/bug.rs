@@ -34,4 +34,8 @@ pub(crate) enum EntityDefect {
     SkipsProjectionScan,
     /// The position of a projection in a log is one entry too far.
     SkipsLogEntry,
+    /// A node that begins to forward the messages of a link does not look at those that were last delivered.
+    ForgetsReceipts,
+    /// A message leaves the outbox before it is in its inbox.
+    DeletesBeforeDelivery,
 }

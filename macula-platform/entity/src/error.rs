@@ -95,13 +95,23 @@ pub enum EntityStoreError {
     /// The operation has failed, or its outcome is unknown.
     #[error("the entity store has failed: {0}")]
     Failed(String),
+    /// The partitions of a commit are no longer on one server. Nothing was written.
+    #[error("the entity store is moving rows to another server")]
+    Moved,
+}
+
+impl EntityStoreError {
+    /// Returns false for the answers of a store that works.
+    pub(crate) const fn is_failure(&self) -> bool {
+        !matches!(self, Self::Fenced | Self::Moved)
+    }
 }
 
 impl From<EntityStoreError> for Error {
     fn from(error: EntityStoreError) -> Self {
         match error {
             EntityStoreError::Full(_) => Self::Full(error.to_string()),
-            EntityStoreError::Fenced | EntityStoreError::Failed(_) => {
+            EntityStoreError::Fenced | EntityStoreError::Failed(_) | EntityStoreError::Moved => {
                 Self::Unavailable(error.to_string())
             }
         }

@@ -24,5 +24,6 @@ macula_core::error_codes! {
         Self::Fenced => Conflict,
         Self::Full(_) => Full,
         Self::Failed(_) => Unknown,
+        Self::Moved => Unavailable,
     }
 }

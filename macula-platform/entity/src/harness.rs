@@ -12,9 +12,11 @@ mod cluster;
 mod faults;
 pub mod host_faults;
 pub(crate) mod outdated;
+mod servers;
 mod strikes;
 mod system_kind;
 
 pub use cluster::{CALLER, ClusterSetup, HostProgram, SimulatedCluster, SimulatedHost};
 pub use faults::{FaultRates, MemoryStore};
+pub use servers::{COORDINATOR, ServerOutage, SimulatedServers};
 pub use strikes::{millis, pick};

@@ -11,6 +11,7 @@
 //! | `system_kind` | the one interface to the kind that Macula itself implements |
 //! | `store` | ordered rows with fenced commits, and the choice of a store |
 //! | `rows` | keys and values that entities have there |
+//! | `forwarding` | messages between the servers of a store |
 //! | `placement` | the table of the owners of shards, a node's copy of it, and the capabilities of peers |
 //! | `projection`, `turn` | interfaces to the projections and the handlers of a kind |
 //! | `collection` | logs and maps in a state, whose entries are rows |
@@ -47,6 +48,7 @@ mod config;
 mod draft;
 mod error;
 mod error_codes;
+mod forwarding;
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
 pub mod fuzz;
@@ -106,7 +108,10 @@ pub use service::EntityService;
 pub use store::embedded::EmbeddedStore;
 pub use store::ownership::OWNER_KEY;
 pub use store::selection::EntityStores;
-pub use store::{EntityStore, RowPage, SharedEntityStore, StoreCommit, StoreFinding, StoreFuture};
+pub use store::servers::{PartitionSet, StoreServer, StoreServerId, StoreServers};
+pub use store::{
+    EntityStore, RowPage, RowRange, SharedEntityStore, StoreCommit, StoreFinding, StoreFuture,
+};
 pub use turn::{
     CommitBarrier, EntityBehavior, EntityInstance, EntityTurn, TurnActions, TurnOutcome,
 };

@@ -76,6 +76,10 @@ pub(crate) const SESSION_TTL: Duration = Duration::from_secs(600);
 /// differences between clocks.
 pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(300);
 
+/// Age from which a message may belong to a commit that its sender has given up. A database can show such a commit before its
+/// standby has it. A later commit confirms all earlier ones, so the message waits for one.
+pub(crate) const UNCONFIRMED_AGE_MS: u64 = 3_000;
+
 /// Maximum number of rows in a commit.
 pub(crate) const COMMIT_ROWS_MAX: usize = macula_platform_store::kv::limits::OPS_MAX;
 

@@ -13,7 +13,7 @@ macula_core::metrics! {
     pub(crate) Gauge FAILING = "macula_entity_failing";
     /// Shards that this node owns, by kind. The sum over all nodes should be 128.
     pub(crate) Gauge SHARDS = "macula_entity_shards";
-    /// Writes to the entity store, by outcome (`ok`, `fenced`, `full`, `failed`).
+    /// Writes to the entity store, by outcome (`ok`, `fenced`, `full`, `failed`, `moved`).
     pub(crate) Counter COMMITS = "macula_entity_commits_total";
     /// Duration of writes to the entity store.
     pub(crate) Histogram COMMIT_DURATION = "macula_entity_commit_duration_seconds";

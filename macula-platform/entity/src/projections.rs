@@ -8,6 +8,8 @@
 //! A stored projection that the program does not run is a *predecessor*. It may be this one under an earlier name, with the same
 //! copy. So a scan also marks the entities that a predecessor has got, and this projection has not.
 //!
+//! While one of several servers is down, the task delivers the marks of the others, and the scans wait.
+//!
 //! # Invariants
 //!
 //! 1. **Nothing is lost.** A mark is deleted only by the commit of a later one, or after the handler has succeeded with a state
@@ -51,6 +53,7 @@ use crate::kind::KindRuntime;
 use crate::placement::directory::TableView;
 use crate::placement::table::PlacementTable;
 use crate::projection::Projection;
+use crate::rows::fenced_writer::FencedWriter;
 use crate::rows::projection::ProjectionKeys;
 use crate::runtime::EntityRuntime;
 use crate::store::selection::EMBEDDED;
@@ -138,13 +141,14 @@ impl ProjectionTask {
 
         let Some(handler) = handler else {
             status.retire();
+            fenced.writer.check_complete()?;
             return retirement::run(&fenced).await;
         };
         let progress = TrackedProgress::open(&fenced, version).await?;
         tokio::select! {
             biased;
             failure = Box::pin(delivery::run(&fenced, &progress, &*handler, pacer)) => failure,
-            failure = Box::pin(scan::run(&fenced, &progress, cursor)) => failure,
+            failure = Box::pin(scan_with_all_servers(&fenced, &progress, cursor)) => failure,
         }
     }
 
@@ -169,9 +173,22 @@ impl ProjectionTask {
         let store = self.runtime.0.parts.stores.open_marked(marker).await?;
 
         let keys = ProjectionKeys::new(&self.kind, &self.name);
-        let epoch = store.acquire(vec![keys.fence.clone()]).await?;
+        let writer = Box::pin(FencedWriter::open(Arc::clone(&store), keys.fence.clone())).await?;
         let is_embedded = marker.name == EMBEDDED;
         let batch = ().into();
-        Ok(FencedProjection { task: self, status, hosted, keys, store, is_embedded, epoch, batch })
+        Ok(FencedProjection { task: self, status, hosted, keys, store, is_embedded, writer, batch })
     }
+}
+
+/// Runs the scans, which need all servers. If one was left out, the term ends at its return, so that the next one has that server.
+async fn scan_with_all_servers(
+    fenced: &FencedProjection<'_>,
+    progress: &TrackedProgress,
+    cursor: &mut ScanCursor,
+) -> Result<Infallible, Error> {
+    if let Err(failure) = fenced.writer.check_complete() {
+        fenced.writer.until_server_works().await;
+        return Err(failure.into());
+    }
+    scan::run(fenced, progress, cursor).await
 }

@@ -9,8 +9,11 @@
 //! | `reply/KIND/ID<tab>ENTRY` | stored replies that do not fit into the record |
 //! | `due/KIND/rows/ID<tab>KEY` | a row of the entity's [own]. Earlier releases copy this table to another store, and read only the parts of shards |
 //! | `due/KIND/unprojected/…`, `projected/KIND/…` | rows of a [projection] |
+//! | `outbox/…`, `forwarded/…` | messages on their way [to another server](outbox) |
 
+pub(crate) mod fenced_writer;
 pub(crate) mod journal;
+pub(crate) mod outbox;
 pub(crate) mod own;
 pub(crate) mod partition;
 pub(crate) mod projection;
@@ -23,7 +26,7 @@ use crate::address::{EntityAddress, ShardId};
 
 pub(crate) use crate::store::keys::{after, end_of};
 
-/// Prefixes of all rows.
+/// Prefixes of all rows that a copy takes. It empties the outbox first.
 pub(crate) const TABLES: [&str; 6] = ["due/", "inbox/", "label/", "projected/", "reply/", "state/"];
 
 pub(crate) fn fence(shard: &ShardId) -> String {

@@ -5,15 +5,18 @@ pub(crate) mod keys;
 pub(crate) mod ownership;
 pub(crate) mod scan;
 pub(crate) mod selection;
+pub(crate) mod servers;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use macula_core::network::BoxedFuture;
 
 use self::scan::RowScan;
+use self::servers::{PartitionSet, StoreServers};
 use crate::error::EntityStoreError;
 
 /// Length of the values in a page of [`last_rows`], in bytes. A single row may be longer.
@@ -24,9 +27,8 @@ pub type StoreFuture<'a, T> = BoxedFuture<'a, Result<T, EntityStoreError>>;
 
 /// Map from text keys to bytes, ordered by the bytes of the keys. Each operation is linearizable, and ends within seconds.
 ///
-/// A store that [is partitioned](Self::is_partitioned) promises that for each partition. A read of several ones sees them at
-/// different moments. A commit with an unknown outcome may appear in them at different moments too, but before any of its
-/// fences has a new epoch.
+/// A store with several [servers](Self::servers) promises that for each partition. An operation on several ones reaches them at
+/// different moments, and fails if one of their servers does. A commit has the rows and fences of one server.
 pub trait EntityStore: Debug + Send + Sync {
     /// Returns a text that identifies the data: the same on all nodes that reach it. Creates the store if necessary, and
     /// fails if it would refuse or lose commits.
@@ -53,6 +55,16 @@ pub trait EntityStore: Debug + Send + Sync {
         Box::pin(last_rows(self, from, to, max))
     }
 
+    /// Reads a range without the rows of the partitions outside of a set. Only a store with several servers leaves rows out.
+    fn range_within(&self, _partitions: PartitionSet, range: RowRange) -> StoreFuture<'_, RowPage> {
+        let RowRange { from, to, rows_max, is_descending } = range;
+        if is_descending {
+            self.range_rev(from, to, rows_max)
+        } else {
+            self.range(from, to, rows_max)
+        }
+    }
+
     /// Writes all rows if all fences have their epochs, and none otherwise.
     fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()>;
 
@@ -61,8 +73,14 @@ pub trait EntityStore: Debug + Send + Sync {
         false
     }
 
-    /// Returns true if a commit within one [partition](crate::StorePartition) costs less than one that spans several. Hosts
-    /// then join only the entities of one partition in a commit. The result is valid after [`id`](Self::id).
+    /// Returns the servers of a store that spreads its [partitions](crate::StorePartition) over several. The result is valid
+    /// after [`id`](Self::id), and includes what an operation that has failed has found out.
+    fn servers(&self) -> Option<Arc<StoreServers>> {
+        None
+    }
+
+    /// Returns true if a commit may span partitions, but costs less within one, as in the tables that release 0.4.0 has created
+    /// on Citus. Hosts then join only the entities of one partition in a commit. The result is valid after [`id`](Self::id).
     fn is_partitioned(&self) -> bool {
         false
     }
@@ -92,7 +110,7 @@ pub trait SharedEntityStore: Send + Sync {
         Box::pin(async { Ok(false) })
     }
 
-    /// Gives all fences a new epoch and the store a new id, atomically. Returns the id.
+    /// Gives all fences a new epoch and the store a new id. Returns the id, which changes no earlier than the fences.
     fn renew(&self) -> StoreFuture<'_, String>;
 
     /// Returns the problems of the store, and changes nothing.
@@ -119,6 +137,19 @@ impl StoreFinding {
     }
 }
 
+/// Request for a page of the rows from `from` on and before `to`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RowRange {
+    /// First key of the range.
+    pub from: String,
+    /// First key after the range.
+    pub to: String,
+    /// Maximum number of rows.
+    pub rows_max: usize,
+    /// True for the last rows, in descending order.
+    pub is_descending: bool,
+}
+
 /// Rows of a range, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RowPage {
@@ -135,6 +166,16 @@ impl RowPage {
             return None;
         }
         self.rows.last().map(|(key, _)| keys::after(key))
+    }
+
+    /// Adds further rows of the range to an ascending page, as far as the page covers their keys and has at most `rows_max`.
+    pub(crate) fn merge(&mut self, mut further: BTreeMap<String, Bytes>, rows_max: usize) {
+        if let Some(next) = self.next_key() {
+            further.retain(|key, _| *key < next);
+        }
+        further.extend(std::mem::take(&mut self.rows));
+        self.has_more |= further.len() > rows_max;
+        self.rows = further.into_iter().take(rows_max).collect();
     }
 }
 

@@ -26,6 +26,7 @@ mod quotas;
 mod repairs;
 mod reverse_ranges;
 mod scans;
+mod servers;
 mod shelf;
 mod slow_hosts;
 mod state_versions;

@@ -102,6 +102,11 @@ pub(crate) async fn oldest_ms(
     queue: &EntityAddress,
     handled: Option<&InboxOrigin>,
 ) -> Result<Option<u64>, Error> {
+    // A server that is down may have a message of any age. The queue must not wait for that server.
+    if !rows.has_all_servers() {
+        return Ok(Some(0));
+    }
+
     let page = rows.inbox(queue, "", 2).await?;
     let mut stamps = page.rows.iter().filter_map(|(id, _)| {
         let (stamp, sender) = id.split_once('-')?;

@@ -6,6 +6,7 @@ mod counter;
 mod load;
 mod moves;
 mod overload;
+pub(super) mod server_cpu;
 
 use std::path::Path;
 use std::time::Duration;

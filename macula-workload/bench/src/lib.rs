@@ -44,6 +44,11 @@ pub struct BenchArgs {
     /// Measure only how hosts with a tenth of the CPU time serve twice their best rate, which takes about 90 s and needs Linux (entities).
     #[arg(long, conflicts_with_all = ["large", "costs"])]
     overload: bool,
+    /// Measure only the CPU time of the servers of two empty databases on this machine, such as one PostgreSQL and Citus (entities).
+    /// Write each as URL_FILE,DATA_DIR and then the data directories of its workers, also separated by commas. Needs Linux.
+    #[arg(long, num_args = 2, value_names = ["BASELINE", "DATABASE"], conflicts_with_all = ["large", "costs", "overload"])]
+    #[expect(clippy::doc_markdown, reason = "the text is the help of the command")]
+    server_cpu: Vec<entities::server_cpu::LocalDatabase>,
     /// Measure only what 1,000 empty queues cost, on an otherwise quiet machine (jobs).
     #[arg(long, conflicts_with = "large")]
     idle: bool,
@@ -67,6 +72,9 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<()> {
         SuiteName::Kv => kv::run(amounts, &args.dir),
         SuiteName::Entities if args.costs => entities::run_costs(amounts, &args.dir),
         SuiteName::Entities if args.overload => entities::run_overload(amounts, &args.dir),
+        SuiteName::Entities if !args.server_cpu.is_empty() => {
+            entities::server_cpu::run(amounts, &args.dir, &args.server_cpu)
+        }
         SuiteName::Entities => entities::run(amounts, &args.dir),
         SuiteName::Jobs if args.idle => jobs::idle::run(amounts, &args.dir),
         SuiteName::Jobs => jobs::run(amounts, &args.dir),

@@ -7,9 +7,11 @@ mod procfs;
 
 #[cfg(not(target_os = "linux"))]
 pub(crate) use portable::{
-    cpu_time_of, file_system_of, loopback_bytes, resident_bytes_of, set_running, written_bytes_of,
+    cpu_time_of, cpu_time_with_children_of, file_system_of, loopback_bytes, resident_bytes_of,
+    set_running, written_bytes_of,
 };
 #[cfg(target_os = "linux")]
 pub(crate) use procfs::{
-    cpu_time_of, file_system_of, loopback_bytes, resident_bytes_of, set_running, written_bytes_of,
+    cpu_time_of, cpu_time_with_children_of, file_system_of, loopback_bytes, resident_bytes_of,
+    set_running, written_bytes_of,
 };

@@ -6,7 +6,7 @@ use macula_platform_entity::StoreFinding;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::citus;
+use crate::citus::{self, CitusTables};
 use crate::connection::{DatabaseConnection, check_primary, column};
 use crate::error::Error;
 use crate::layout::TableLayout;
@@ -17,18 +17,19 @@ use crate::vacuum::vacuum_findings;
 const SERVER: &str = "
     SELECT pg_is_in_recovery(), current_setting('transaction_read_only')::bool, current_setting('synchronous_commit') = 'off',
         to_regclass('macula_entity_store') IS NOT NULL,
-        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('macula_entity_store') AND attname = 'epoch'),
+        (SELECT min(attname::text) FROM pg_attribute WHERE attrelid = to_regclass('macula_entity_store') AND attname IN ('epoch', 'token')),
         NOT current_setting('fsync')::bool,
         EXISTS (SELECT FROM pg_class WHERE relpersistence = 'u'
             AND oid IN (to_regclass('macula_entity_rows'), to_regclass('macula_entity_fences'), to_regclass('macula_entity_store')))";
 
-/// Returns a row for each object on which the role lacks a right. `$1` is true for distributed tables, whose last epoch is in the
-/// row of the store. The statement waits for no lock.
+/// Returns a row for each object on which the role lacks a right. `$1` is the format. The statement waits for no lock.
 const MISSING_RIGHTS: &str = "
     SELECT format('permission denied for %s: run `GRANT %s ON %1$s TO %3$I`', name, string_agg(privilege, ', '), current_user)
     FROM (VALUES ('macula_entity_rows', '{SELECT,INSERT,UPDATE,DELETE}'), ('macula_entity_fences', '{SELECT,INSERT,UPDATE}'),
-        ('macula_entity_store', CASE WHEN $1 THEN '{SELECT,UPDATE}' ELSE '{SELECT}' END),
-        ('macula_entity_epochs', CASE WHEN $1 THEN '{}' ELSE '{USAGE}' END)) AS needed (name, privileges),
+        ('macula_entity_store', CASE $1 WHEN 2 THEN '{SELECT,UPDATE}' ELSE '{SELECT}' END),
+        ('macula_entity_epochs', CASE $1 WHEN 1 THEN '{USAGE}' ELSE '{}' END),
+        ('macula_entity_central_rows', CASE $1 WHEN 3 THEN '{SELECT,INSERT,UPDATE,DELETE}' ELSE '{}' END),
+        ('macula_entity_central_fences', CASE $1 WHEN 3 THEN '{SELECT,INSERT,UPDATE}' ELSE '{}' END)) AS needed (name, privileges),
         unnest(privileges::text[]) AS privilege
     WHERE NOT CASE privilege
         WHEN 'USAGE' THEN has_sequence_privilege(name, 'USAGE, UPDATE')
@@ -57,17 +58,14 @@ pub(crate) async fn check_usable(connection: &DatabaseConnection) -> Result<Usab
     }
 
     let layout = layout_of(server.first())?;
-    let is_distributed = layout == Some(TableLayout::Distributed);
-    if is_distributed || (layout.is_none() && citus::has_citus(connection).await?) {
-        citus::check_coordinator(connection).await?;
+    if layout != Some(TableLayout::Plain) {
+        citus::check_cluster(connection, layout).await?;
     }
 
     let usable = UsableDatabase { layout, hazard: hazard_of(server.first())? };
-    if layout.is_none() {
-        return Ok(usable);
-    }
+    let Some(layout) = layout else { return Ok(usable) };
 
-    let missing = connection.query(MISSING_RIGHTS, &[(&is_distributed, Type::BOOL)]).await?;
+    let missing = connection.query(MISSING_RIGHTS, &[(&layout.format(), Type::INT4)]).await?;
     let missing = missing.iter().map(|row| row.try_get(0)).collect::<Result<Vec<&str>, _>>()?;
     if missing.is_empty() { Ok(usable) } else { Err(Error::Unusable(missing.join("; "))) }
 }
@@ -85,13 +83,17 @@ fn hazard_of(server: Option<&Row>) -> Result<Option<&'static str>, Error> {
 /// Reads the result of [`SERVER`].
 fn layout_of(server: Option<&Row>) -> Result<Option<TableLayout>, Error> {
     let has_tables: bool = column(server, 3)?;
-    let is_distributed: bool = column(server, 4)?;
-    let layout = if is_distributed { TableLayout::Distributed } else { TableLayout::Plain };
+    // The row with the format could be locked, so the last column of its table tells the layout.
+    let layout = match column::<Option<&str>>(server, 4)? {
+        Some("token") => TableLayout::Citus,
+        Some(_) => TableLayout::EarlierCitus,
+        None => TableLayout::Plain,
+    };
     Ok(has_tables.then_some(layout))
 }
 
 /// Returns the problems of the connection, of the rights, of the settings for durability, of vacuum, and of Citus's workers.
-pub(crate) async fn diagnose(pool: &Arc<DatabasePool>) -> Vec<StoreFinding> {
+pub(crate) async fn diagnose(pool: &Arc<DatabasePool>, citus: &CitusTables) -> Vec<StoreFinding> {
     let mut findings = Vec::new();
     let checked = pool.run(async |connection| {
         for rule in TABLE_RULES.iter().chain(&SERVER_RULES) {
@@ -102,13 +104,23 @@ pub(crate) async fn diagnose(pool: &Arc<DatabasePool>) -> Vec<StoreFinding> {
         findings.extend(vacuum_findings(connection, layout).await?);
         check_usable(connection).await?;
         findings.extend(citus::cluster_findings(connection, layout).await?);
-        Ok(())
+        if layout == Some(TableLayout::Citus) {
+            citus.update_placement(connection).await?;
+        }
+        Ok(layout)
     });
 
-    if let Err(error) = checked.await {
-        let advice = "correct the database, or the file of `entities.postgres_url_file`";
-        findings.push(StoreFinding::new(true, &error.to_string(), advice));
-    } else if pool.dialer.lock().await.accepts_any_name() {
+    match checked.await {
+        Ok(Some(TableLayout::Citus)) => findings.extend(citus.worker_findings().await),
+        Ok(_) => {}
+        Err(error) => {
+            let advice = "correct the database, or the file of `entities.postgres_url_file`";
+            findings.push(StoreFinding::new(true, &error.to_string(), advice));
+            return findings;
+        }
+    }
+
+    if pool.dialer.lock().await.accepts_any_name() {
         findings.push(StoreFinding::new(
             false,
             "with `sslmode=verify-ca`, each server with a certificate of the authority passes for the database",

@@ -1,192 +1,277 @@
-//! Tables that Citus distributes over its workers, and their statements.
+//! Tables that Citus distributes over its workers. Citus places and moves them, and a node sends its statements to the workers.
 //!
-//! The tables are those of plain PostgreSQL with one more column: `part`, the [partition](StorePartition) of a row or fence.
-//! Citus keeps equal values of that column on one worker. A host joins only the entities of one partition in a commit, so the
-//! coordinator passes the commit on to one worker. If the commit has a message for another worker, the first one makes it a
-//! two-phase commit.
+//! The tables are those of plain PostgreSQL with one more column: `part`, the [partition](StorePartition) of a row or fence. Citus
+//! divides them by that column into *shard tables*, each with some partitions. The coordinator has two further tables, for the rows
+//! and fences of no partition. Each operation is one statement for each server that it concerns, and a commit concerns one.
 //!
-//! After a crash, a two-phase commit can be decided while its part on some worker is only prepared, and so invisible. Two
-//! rules keep a host from acting on such a state:
+//! # Invariants
 //!
-//! 1. Citus reports such a commit as a success with a warning. The store reports an unknown outcome, so the host takes a new epoch.
-//! 2. An epoch is returned only after all transactions have ended that were prepared when its fences were taken.
+//! 1. **No statement uses a former place.** Each one first calls the [guard](schema), which takes the lock for which a move waits,
+//!    and then checks that the server still has the shard tables. So a move copies each commit that has succeeded, and a read
+//!    misses none.
+//! 2. **Servers share nothing.** Each has its own connections, and the epochs are random, so that no server has to hand them out.
+//!
+//! | file | subject |
+//! |---|---|
+//! | `schema` | the tables, and the two functions |
+//! | `placement` | which server has which shard tables |
+//! | `statements` | the statements for the shard tables of one server |
+//! | `server` | the way to one server, and whether it is down |
+//! | `checks` | tables that a host refuses, and the findings of `macula doctor` |
+//! | `earlier` | the tables of release 0.4.0 |
 
 mod checks;
-mod prepared;
-mod reads;
+pub(crate) mod earlier;
+mod placement;
+mod schema;
+mod server;
+mod statements;
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use macula_platform_entity::{StoreCommit, StorePartition};
-use tokio_postgres::error::SqlState;
-use tokio_postgres::types::Type;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use macula_core::random::SeededRng;
+use macula_platform_entity::{
+    EntityStoreError, PartitionSet, RowPage, RowRange, StoreCommit, StoreFinding, StoreFuture,
+    StorePartition, StoreServers,
+};
+use tokio::time::sleep;
+use tokio_postgres::Row;
 
-pub(crate) use self::checks::{check_coordinator, cluster_findings, has_citus};
-pub(crate) use self::reads::{get, get_many, page};
-use crate::connection::{DatabaseConnection, SqlValues, column};
+pub(crate) use self::checks::{check_cluster, cluster_findings, has_citus};
+use self::placement::{CitusPlacement, PlacementCache};
+pub(crate) use self::schema::create_tables;
+use self::statements::{RowEntry, ServerRequest};
+use crate::connection::{DatabaseConnection, column};
+use crate::dialer::PrimaryDialer;
 use crate::error::Error;
+use crate::layout::EntityTables;
 use crate::pool::DatabasePool;
+use crate::ranges::{PAGE_LEN_MAX, page_of};
 
-/// Time limit for the creation of the tables, each of which is many tables on the workers.
-const CREATE_TIMEOUT: Duration = Duration::from_mins(2);
+/// Maximum number of attempts of an operation whose shard tables move.
+const ATTEMPTS_MAX: u32 = 5;
 
-/// Earlier releases know only the format 1. The constraint makes them refuse these tables.
-///
-/// The last epoch is in a row, and not in a sequence: the coordinator does not sync a sequence for a write to one worker, so
-/// it could repeat an epoch after a crash.
-///
-/// Citus creates the function in the same transaction only in sequential mode. The function keeps the search path, which must
-/// therefore name the schema, and not depend on the role.
-const SCHEMA: &str = "
-    SELECT pg_advisory_xact_lock(hashtext('macula_entity_store')), set_config('client_min_messages', 'warning', true),
-        set_config('citus.shard_replication_factor', '1', true), set_config('citus.multi_shard_modify_mode', 'sequential', true),
-        set_config('search_path', coalesce(quote_ident(current_schema()), ''), true);
-    CREATE TABLE macula_entity_store (format integer PRIMARY KEY CHECK (format = 2), id text NOT NULL, epoch bigint NOT NULL);
-    INSERT INTO macula_entity_store VALUES (2, gen_random_uuid()::text, 0);
-    CREATE TABLE macula_entity_rows (key bytea, part integer, value bytea NOT NULL, PRIMARY KEY (key, part)) WITH (
-        fillfactor = 70, autovacuum_vacuum_scale_factor = 0.02, autovacuum_analyze_scale_factor = 0.05, vacuum_index_cleanup = on);
-    CREATE TABLE macula_entity_fences (name bytea, part integer, epoch bigint NOT NULL, PRIMARY KEY (name, part));
-    SELECT create_distributed_table('macula_entity_rows', 'part', colocate_with => 'none');
-    SELECT create_distributed_table('macula_entity_fences', 'part', colocate_with => 'macula_entity_rows');";
+/// Time by which the delay grows from one such attempt to the next.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(50);
 
-/// Citus would divide one statement with several writes into several round trips. It sends a call of this function to the
-/// worker of `home` as a whole.
-///
-/// The `UPDATE` changes no row. It keeps the partition from moving while its fence is locked, which a `SELECT` does not.
-const COMMIT_FUNCTION: &str = "
-    CREATE OR REPLACE FUNCTION macula_entity_commit(home integer, fence_parts integer[], fence_names bytea[],
-        fence_epochs bigint[], row_parts integer[], row_keys bytea[], row_values bytea[])
-    RETURNS text LANGUAGE plpgsql SET search_path FROM CURRENT AS $$
-    DECLARE
-        wanted record;
-    BEGIN
-        PERFORM set_config('client_min_messages', 'warning', true);
+const RENEW_ID: &str = "
+    UPDATE macula_entity_store SET id = gen_random_uuid()::text RETURNING id, set_config('client_min_messages', 'warning', true)";
 
-        FOR wanted IN SELECT * FROM unnest(fence_parts, fence_names, fence_epochs) AS fences (part, name, epoch) ORDER BY name LOOP
-            UPDATE macula_entity_fences SET epoch = epoch WHERE part = wanted.part AND name = '';
-            PERFORM 1 FROM macula_entity_fences WHERE part = wanted.part AND name = wanted.name AND epoch = wanted.epoch FOR SHARE;
-            IF NOT FOUND THEN RETURN 'fenced'; END IF;
-        END LOOP;
+#[derive(derive_more::Debug)]
+#[debug("CitusTables {{ .. }}")]
+pub(crate) struct CitusTables {
+    coordinator: Arc<DatabasePool>,
+    placements: PlacementCache,
+}
 
-        FOR wanted IN SELECT * FROM unnest(row_parts, row_keys, row_values) AS writes (part, key, value) LOOP
-            IF wanted.value IS NULL THEN
-                DELETE FROM macula_entity_rows WHERE part = wanted.part AND key = wanted.key;
-            ELSE
-                INSERT INTO macula_entity_rows VALUES (wanted.key, wanted.part, wanted.value)
-                ON CONFLICT (key, part) DO UPDATE SET value = excluded.value;
-            END IF;
-        END LOOP;
+impl CitusTables {
+    pub(crate) fn new(coordinator: Arc<DatabasePool>, dialer: PrimaryDialer) -> Self {
+        Self { placements: PlacementCache::new(Arc::clone(&coordinator), dialer), coordinator }
+    }
 
-        PERFORM 1 FROM pg_dist_placement WHERE groupid = (SELECT groupid FROM pg_dist_local_group)
-            AND shardid = (SELECT get_shard_id_for_distribution_column('macula_entity_rows', home));
-        RETURN CASE WHEN FOUND THEN 'done' ELSE 'forwarded' END;
-    END $$;
-    SELECT create_distributed_function('macula_entity_commit(integer, integer[], bytea[], bigint[], integer[], bytea[], bytea[])',
-        'home', colocate_with => 'macula_entity_rows');";
+    /// Reads where the shard tables are, unless that was just done.
+    pub(crate) async fn update_placement(
+        &self,
+        connection: &DatabaseConnection,
+    ) -> Result<(), Error> {
+        self.placements.update_if_due(connection).await
+    }
 
-/// With any further column, the coordinator would run the function itself.
-const COMMIT: &str = "SELECT macula_entity_commit($1, $2, $3, $4, $5, $6, $7)";
+    /// Runs an operation at the server of the URL. If that is a coordinator, the operation fails at once while it is down.
+    pub(crate) async fn at_coordinator<T>(
+        &self,
+        operation: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        match self.placements.current() {
+            Some(placement) => placement.coordinator.server.observe(operation).await,
+            None => operation.await,
+        }
+    }
 
-/// Changes no row, but waits until the coordinator has finished moving a partition.
-const AWAIT_MOVE: &str =
-    "UPDATE macula_entity_fences SET epoch = epoch WHERE part = $1 AND name = ''";
+    /// Returns the problems of the workers that have entities.
+    pub(crate) async fn worker_findings(&self) -> Vec<StoreFinding> {
+        let Some(placement) = self.placements.current() else { return Vec::new() };
+        let workers = placement.workers.iter().map(|it| checks::diagnose_worker(&it.server));
+        join_all(workers.collect::<Vec<_>>()).await.into_iter().flatten().collect()
+    }
 
-/// The row of the store orders all requests for epochs. Within a partition, all statements lock fences in the order of their names.
-const ACQUIRE: &str = "
-    WITH next AS (UPDATE macula_entity_store SET epoch = epoch + 1 RETURNING epoch),
-    written AS (
-        INSERT INTO macula_entity_fences SELECT name, part, epoch FROM unnest($1, $2) AS wanted (name, part), next ORDER BY name
-        ON CONFLICT (name, part) DO UPDATE SET epoch = excluded.epoch)
-    SELECT next.epoch FROM next";
+    /// Runs an operation, and repeats it with the new placement if a shard table has moved. Such an attempt has changed nothing.
+    async fn placed<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        operation: impl Fn(Arc<CitusPlacement>) -> F,
+    ) -> Result<T, Error> {
+        let mut attempts = 0;
+        loop {
+            let placement = self.placements.current();
+            let placement =
+                placement.ok_or_else(|| Error::Unusable("it is not open".to_owned()))?;
+            attempts += 1;
+            match operation(Arc::clone(&placement)).await {
+                Err(error) if schema::shows_move(&error) && attempts < ATTEMPTS_MAX => {}
+                result => return result,
+            }
 
-const RENEW: &str = "
-    WITH next AS (UPDATE macula_entity_store SET epoch = epoch + 1, id = gen_random_uuid()::text RETURNING epoch, id),
-    written AS (UPDATE macula_entity_fences SET epoch = (SELECT epoch FROM next))
-    SELECT id FROM next";
+            sleep(ATTEMPT_DELAY * (attempts - 1)).await;
+            Box::pin(self.placements.update_after(&placement)).await?;
+        }
+    }
 
-/// Creates and distributes the tables, unless another node has done so.
-pub(crate) async fn create_tables(pool: &Arc<DatabasePool>) -> Result<(), Error> {
-    // The caller has only seconds. If its end cancelled the statements, a slow database would never get its tables.
-    let pool = Arc::clone(pool);
-    let creation = tokio::spawn(async move {
-        let sql = [SCHEMA, COMMIT_FUNCTION].concat();
-        pool.run_within(CREATE_TIMEOUT, async |connection| connection.batch(&sql).await).await
-    });
-
-    match creation.await.map_err(|error| Error::Unusable(error.to_string()))? {
-        Err(error) if error.rollback_code() == Some(&SqlState::DUPLICATE_TABLE) => Ok(()),
-        result => result,
+    /// Sends each server its part of a request, and returns the rows of each.
+    async fn send(&self, request: &ServerRequest<'_>) -> Result<Vec<Vec<Row>>, Error> {
+        self.placed(|placement| async move {
+            // A statement that is dropped would cost its connection, so all of them run to their ends.
+            let concerned = placement.all().filter(|placed| placed.tables.is_concerned_by(request));
+            let sent: Vec<_> = concerned.map(|it| it.server.send(&it.tables, request)).collect();
+            join_all(sent).await.into_iter().collect()
+        })
+        .await
     }
 }
 
-pub(crate) async fn acquire(
-    connection: &DatabaseConnection,
-    fences: &[String],
-) -> Result<i64, Error> {
-    let names: Vec<_> = fences.iter().map(String::as_bytes).collect();
-    let parts: Vec<_> = fences.iter().map(|name| part(StorePartition::of_fence(name))).collect();
-    let values: &SqlValues<'_> = &[(&names, Type::BYTEA_ARRAY), (&parts, Type::INT4_ARRAY)];
-    let rows = connection.query_unwarned(ACQUIRE, values).await?;
-
-    prepared::await_ends(connection).await?;
-    column(rows.first(), 0)
-}
-
-pub(crate) async fn renew(connection: &DatabaseConnection) -> Result<String, Error> {
-    let rows = connection.query_unwarned(RENEW, &[]).await?;
-    prepared::await_ends(connection).await?;
-    column(rows.first(), 0)
-}
-
-/// Writes a commit, and returns false if one of its fences has another epoch.
-pub(crate) async fn commit(
-    connection: &DatabaseConnection,
-    commit: &StoreCommit,
-) -> Result<bool, Error> {
-    let fences = commit.fences.iter();
-    let fence_parts: Vec<_> =
-        fences.clone().map(|(name, _)| part(StorePartition::of_fence(name))).collect();
-    let names: Vec<_> = fences.clone().map(|(name, _)| name.as_bytes()).collect();
-    let epochs: Vec<_> = fences.map(|(_, epoch)| epoch.cast_signed()).collect();
-
-    let writes = commit.writes.iter();
-    let row_parts: Vec<_> =
-        writes.clone().map(|(key, _)| part(StorePartition::of_row(key))).collect();
-    let keys: Vec<_> = writes.clone().map(|(key, _)| key.as_bytes()).collect();
-    let contents: Vec<_> = writes.map(|(_, value)| value.as_deref()).collect();
-
-    let home = fence_parts.first().or_else(|| row_parts.first()).copied().unwrap_or_default();
-    let values: &SqlValues<'_> = &[
-        (&home, Type::INT4),
-        (&fence_parts, Type::INT4_ARRAY),
-        (&names, Type::BYTEA_ARRAY),
-        (&epochs, Type::INT8_ARRAY),
-        (&row_parts, Type::INT4_ARRAY),
-        (&keys, Type::BYTEA_ARRAY),
-        (&contents, Type::BYTEA_ARRAY),
-    ];
-    let rows = connection.query_unwarned(COMMIT, values).await?;
-    let outcome: &str = column(rows.first(), 0)?;
-
-    if outcome == "fenced" {
-        return Ok(false);
+impl EntityTables for CitusTables {
+    fn acquire(&self, mut fences: Vec<String>) -> StoreFuture<'_, u64> {
+        Box::pin(async move {
+            // All statements lock the fences of a table in the order of their names.
+            fences.sort_unstable();
+            let epoch = random_epoch();
+            let entries = fences.iter().map(|name| RowEntry::of_fence(name, epoch)).collect();
+            self.send(&ServerRequest::acquire(entries, epoch)).await?;
+            Ok(epoch)
+        })
     }
 
-    // The workers learn of a move just before the coordinator does. Until it does, it sends reads to the old copy of the
-    // partition, which lacks this commit. Only for `home` does the outcome tell whether the two have disagreed.
-    let may_have_moved = |part: &i32| *part != home || outcome == "forwarded";
-    let awaited: BTreeSet<i32> = row_parts.iter().copied().filter(may_have_moved).collect();
-    for part in awaited {
-        let moved = connection.query(AWAIT_MOVE, &[(&part, Type::INT4)]).await;
-        // The commit is written, so this error must not pass for its rollback.
-        moved.map_err(|error| Error::Unconfirmed(error.to_string()))?;
+    fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
+        Box::pin(async move { Ok(self.get_many(vec![key]).await?.pop().flatten()) })
     }
-    Ok(true)
+
+    fn get_many(&self, keys: Vec<String>) -> StoreFuture<'_, Vec<Option<Bytes>>> {
+        Box::pin(async move {
+            let entries = keys.iter().map(|key| RowEntry::of_row(key, None)).collect();
+            let responses = self.send(&ServerRequest::get(entries)).await?;
+
+            let mut found = BTreeMap::<&[u8], &[u8]>::new();
+            for row in responses.iter().flatten() {
+                found.insert(column(Some(row), 0)?, column(Some(row), 1)?);
+            }
+            let values = keys.iter().map(|key| found.get(key.as_bytes()));
+            Ok(values.map(|value| value.copied().map(Bytes::copy_from_slice)).collect())
+        })
+    }
+
+    fn range_within(&self, partitions: PartitionSet, range: RowRange) -> StoreFuture<'_, RowPage> {
+        Box::pin(async move {
+            let only = StorePartition::of_range(&range.from, &range.to);
+            let possible = only.map_or(PartitionSet::ALL, |it| [it.number()].into_iter().collect());
+            let mut places: Vec<_> =
+                partitions.intersection(possible).numbers().map(Some).collect();
+            if StorePartition::reaches_coordinator(&range.from, &range.to) {
+                places.push(None);
+            }
+
+            let mut pages = Vec::new();
+            for rows in self.send(&ServerRequest::page(places, &range)).await? {
+                pages.push(page_of(&rows, range.rows_max)?);
+            }
+            Ok(merge_pages(pages, &range))
+        })
+    }
+
+    fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
+        Box::pin(async move {
+            let request = &ServerRequest::commit(&commit);
+            self.placed(|placement| async move {
+                let concerned: Vec<_> = placement
+                    .all()
+                    .filter(|placed| placed.tables.is_concerned_by(request))
+                    .collect();
+                let placed = match concerned.as_slice() {
+                    [] => return Ok(Ok(())),
+                    [only] => only,
+                    _ => return Ok(Err(EntityStoreError::Moved)),
+                };
+
+                let rows = placed.server.send(&placed.tables, request).await?;
+                let holds_fences = column::<i64>(rows.first(), 2)? == 1;
+                Ok(if holds_fences { Ok(()) } else { Err(EntityStoreError::Fenced) })
+            })
+            .await?
+        })
+    }
+
+    fn renew(&self) -> StoreFuture<'_, String> {
+        Box::pin(async move {
+            self.send(&ServerRequest::renew(random_epoch())).await?;
+            let rows = self.coordinator.run(async |it| it.query(RENEW_ID, &[]).await).await?;
+            Ok(column(rows.first(), 0)?)
+        })
+    }
+
+    fn servers(&self) -> Option<Arc<StoreServers>> {
+        Some(Arc::new(self.placements.current()?.describe()))
+    }
 }
 
-/// Returns the value of the distribution column.
-fn part(partition: StorePartition) -> i32 {
-    partition.number().into()
+/// Returns an epoch of 62 random bits, which is positive as a `bigint`. Unlike a counter, it does not repeat after a restore.
+fn random_epoch() -> u64 {
+    (SeededRng::from_process().next_u64() >> 1) | 1
+}
+
+/// Joins the pages of several servers into one.
+fn merge_pages(mut pages: Vec<RowPage>, range: &RowRange) -> RowPage {
+    if pages.len() <= 1 {
+        return pages.pop().unwrap_or_default();
+    }
+
+    // Behind the last row of a server that has more, the page could have gaps.
+    let mut rows = Vec::new();
+    for page in pages {
+        let count = page.rows.len();
+        let numbered = page.rows.into_iter().zip(1..);
+        rows.extend(numbered.map(|(row, number)| (row, page.has_more && number == count)));
+    }
+    rows.sort_unstable_by(|((one, _), _), ((other, _), _)| one.cmp(other));
+    if range.is_descending {
+        rows.reverse();
+    }
+
+    let mut merged = RowPage::default();
+    let mut len = 0;
+    for ((key, value), precedes_gap) in rows {
+        if merged.has_more || merged.rows.len() == range.rows_max || len >= PAGE_LEN_MAX {
+            merged.has_more = true;
+            break;
+        }
+        len += i64::try_from(value.len()).unwrap_or(PAGE_LEN_MAX);
+        merged.rows.push((key, value));
+        merged.has_more = precedes_gap;
+    }
+    merged
+}
+
+#[cfg(test)]
+mod tests {
+    use macula_platform_entity::{RowPage, RowRange};
+
+    use super::merge_pages;
+
+    fn page(keys: &str, has_more: bool) -> RowPage {
+        RowPage { rows: keys.chars().map(|key| (key.to_string(), "".into())).collect(), has_more }
+    }
+
+    #[test]
+    fn merged_page_ends_where_a_server_may_have_further_rows() {
+        let merge = |pages: [RowPage; 2], rows_max, is_descending| {
+            let range =
+                RowRange { from: String::new(), to: "z".to_owned(), rows_max, is_descending };
+            merge_pages(pages.into(), &range)
+        };
+        assert_eq!(merge([page("ac", true), page("bd", false)], 9, false), page("abc", true));
+        assert_eq!(merge([page("db", true), page("ca", false)], 9, true), page("dcb", true));
+        assert_eq!(merge([page("ac", false), page("bd", false)], 4, false), page("abcd", false));
+        assert_eq!(merge([page("ac", false), page("bd", false)], 3, false), page("abc", true));
+    }
 }

@@ -27,6 +27,10 @@ const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of such requests before the socket is closed.
 const CANCELS_MAX: usize = 2;
 
+/// Length of the prepared statements of a session from which they are dropped. Each move of Citus outdates some, and their plans
+/// take the server's memory.
+const PREPARED_LEN_MAX: usize = 512 << 10;
+
 const GREETING: &str = "
     SELECT pg_is_in_recovery(), current_setting('transaction_read_only')::bool, pg_backend_pid(),
         extract(epoch FROM pg_postmaster_start_time())::text,
@@ -72,7 +76,7 @@ pub(crate) struct DatabaseConnection {
     driver: JoinSet<bool>,
     canceller: StatementCanceller,
     warnings: SharedWarnings,
-    prepared: Mutex<BTreeMap<&'static str, Statement>>,
+    prepared: Mutex<BTreeMap<String, Statement>>,
     /// Text that differs between servers, between schemas, and after a restart.
     pub(crate) server: String,
     /// Database and schema in which the session finds or creates the tables.
@@ -177,18 +181,14 @@ impl DatabaseConnection {
     }
 
     /// Runs a statement as a transaction of its own.
-    pub(crate) async fn query(
-        &self,
-        sql: &'static str,
-        values: &SqlValues<'_>,
-    ) -> Result<Vec<Row>, Error> {
+    pub(crate) async fn query(&self, sql: &str, values: &SqlValues<'_>) -> Result<Vec<Row>, Error> {
         self.confirmed(self.send(sql, values).await)
     }
 
-    /// Runs a write to distributed tables. Citus only warns if a worker has missed the end of a transaction.
+    /// Runs a write through Citus, which only warns if a worker or its standby has missed the end of a transaction.
     pub(crate) async fn query_unwarned(
         &self,
-        sql: &'static str,
+        sql: &str,
         values: &SqlValues<'_>,
     ) -> Result<Vec<Row>, Error> {
         let result = self.send(sql, values).await;
@@ -199,7 +199,7 @@ impl DatabaseConnection {
 
     async fn send(
         &self,
-        sql: &'static str,
+        sql: &str,
         values: &SqlValues<'_>,
     ) -> Result<Vec<Row>, tokio_postgres::Error> {
         // A prepared statement belongs to one process of the server, and a pooler may choose another one each time.
@@ -213,7 +213,7 @@ impl DatabaseConnection {
             None => {
                 let types: Vec<_> = values.iter().map(|(_, kind)| kind.clone()).collect();
                 let statement = self.client.prepare_typed(sql, &types).await?;
-                self.prepared.lock().insert(sql, statement.clone());
+                self.keep_prepared(sql, statement.clone());
                 statement
             }
         };
@@ -222,12 +222,16 @@ impl DatabaseConnection {
         self.client.query(&statement, &values).await
     }
 
+    fn keep_prepared(&self, sql: &str, statement: Statement) {
+        let mut prepared = self.prepared.lock();
+        if prepared.keys().map(String::len).sum::<usize>() > PREPARED_LEN_MAX {
+            prepared.clear();
+        }
+        prepared.insert(sql.to_owned(), statement);
+    }
+
     /// Runs a `SELECT` whose rows have to be those of the primary.
-    pub(crate) async fn read(
-        &self,
-        sql: &'static str,
-        values: &SqlValues<'_>,
-    ) -> Result<Vec<Row>, Error> {
+    pub(crate) async fn read(&self, sql: &str, values: &SqlValues<'_>) -> Result<Vec<Row>, Error> {
         match self.process {
             Some(_) => self.query(sql, values).await,
             None => Ok(self.client.query_typed(&[sql, ON_PRIMARY].concat(), values).await?),

@@ -15,7 +15,24 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Default time limit for the only address, and for the lookup of a name.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Settings for a session at a worker of Citus. The statements there have many parts, which are too costly to plan for each
+/// execution. So one plan has to stay right as the tables grow, and that is the one with their primary keys.
+const WORKER_SESSION: &str = "
+    SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET enable_bitmapscan = off; SET jit = off;
+    SET default_transaction_isolation = 'read committed'";
+
+/// Server of Citus that has shard tables.
+#[derive(Debug, Clone)]
+pub(crate) enum WorkerTarget {
+    /// The server of the URL.
+    Coordinator,
+    /// Another server, with the other options of the URL. A pooler in the URL may have another name for the database.
+    Server { host: DatabaseHost, database: String },
+}
+
+#[derive(Clone)]
 pub(crate) struct PrimaryDialer {
+    worker: Option<WorkerTarget>,
     files: DatabaseFiles,
     settings: DatabaseSettings,
     /// Reason why the current content of the files is not used.
@@ -34,7 +51,11 @@ impl PrimaryDialer {
             );
         }
 
-        Ok(Self { files, settings, ignored: None, primary: None })
+        Ok(Self { worker: None, files, settings, ignored: None, primary: None })
+    }
+
+    pub(crate) fn for_worker(&self, target: WorkerTarget) -> Self {
+        Self { worker: Some(target), ..self.clone() }
     }
 
     pub(crate) const fn accepts_any_name(&self) -> bool {
@@ -75,8 +96,14 @@ impl PrimaryDialer {
     pub(crate) async fn dial(&mut self) -> Result<DatabaseConnection, Error> {
         self.reload().await;
 
+        let mut settings = self.settings.clone();
+        if let Some(WorkerTarget::Server { host, database }) = &self.worker {
+            settings.hosts = vec![host.clone()];
+            settings.driver.dbname(database);
+        }
+
         // The last primary comes first, since `false` sorts before `true`. The others keep their order.
-        let mut hosts = self.settings.hosts.clone();
+        let mut hosts = settings.hosts.clone();
         let last = self.primary.clone();
         hosts.sort_by_key(|host| {
             last.as_ref().map(|last| last.name != host.name || last.port != host.port)
@@ -92,11 +119,10 @@ impl PrimaryDialer {
 
             let has_alternatives = hosts.len() > 1 || addresses.len() > 1;
             let default = if has_alternatives { ADDRESS_TIMEOUT } else { CONNECT_TIMEOUT };
-            let limit = self.settings.driver.get_connect_timeout().copied().unwrap_or(default);
+            let limit = settings.driver.get_connect_timeout().copied().unwrap_or(default);
 
             for address in addresses {
-                let opened =
-                    timeout(limit, Box::pin(DatabaseConnection::open(&address, &self.settings)));
+                let opened = timeout(limit, Box::pin(self.open(&address, &settings)));
                 match opened.await.unwrap_or(Err(Error::Silent(limit))) {
                     Ok(connection) => {
                         self.primary = Some(address);
@@ -112,6 +138,19 @@ impl PrimaryDialer {
             failures.push(format!("the node uses its earlier URL: {reason}"));
         }
         Err(Error::Unusable(failures.join("; ")))
+    }
+
+    async fn open(
+        &self,
+        host: &DatabaseHost,
+        settings: &DatabaseSettings,
+    ) -> Result<DatabaseConnection, Error> {
+        let connection = DatabaseConnection::open(host, settings).await?;
+        // Behind a pooler, the settings would stay for the sessions of others.
+        if self.worker.is_some() && connection.process.is_some() {
+            connection.batch(WORKER_SESSION).await?;
+        }
+        Ok(connection)
     }
 }
 

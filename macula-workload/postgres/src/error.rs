@@ -45,11 +45,19 @@ pub(crate) enum Error {
     Unconfirmed(String),
     #[error("the server has not responded within {} s", .0.as_secs())]
     Silent(Duration),
+    /// The server has rolled a statement back at its time limit.
+    #[error("{0}")]
+    Cancelled(String),
     #[error("{0}")]
     Unusable(String),
 }
 
 impl Error {
+    /// Returns true if the error shows that the server runs.
+    pub(crate) fn is_response(&self) -> bool {
+        matches!(self, Self::Cancelled(_) | Self::Unreplicated(_)) || self.rollback_code().is_some()
+    }
+
     /// Returns the code with which the server has rolled a statement back. The session continues then.
     pub(crate) fn rollback_code(&self) -> Option<&SqlState> {
         let Self::Driver(error) = self else { return None };

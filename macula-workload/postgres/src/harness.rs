@@ -144,6 +144,22 @@ impl PostgresServer {
         self.run("pg_ctl", &["start", "--pgdata=data", "--log=log", "--timeout=180"]).map(drop)
     }
 
+    /// Returns the log of the server.
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(self.folder.join("log")).unwrap_or_default()
+    }
+
+    /// Runs a script in the folder of the server. Its tools of PostgreSQL connect to this server.
+    #[cfg(test)]
+    pub(crate) fn shell(&self, script: &str) -> io::Result<String> {
+        let environment = format!(
+            "export PATH='{}':\"$PATH\" PGHOST=127.0.0.1 PGPORT={} PGUSER=macula PGDATABASE=postgres",
+            self.programs.display(),
+            self.port
+        );
+        self.run("/bin/sh", &["-ec", &format!("{environment}\n{script}")])
+    }
+
     fn without_data() -> io::Result<Self> {
         let versions = std::fs::read_dir(VERSIONS)
             .into_iter()
@@ -189,12 +205,11 @@ impl PostgresServer {
         // A server that connects to another one looks for certificates in its home, which has to be readable.
         command.env("HOME", &self.folder);
         let output = command.output()?;
-        let log = || std::fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let failed = || {
             io::Error::other(format!(
                 "{program}: {}{}",
                 String::from_utf8_lossy(&output.stderr),
-                log()
+                self.log()
             ))
         };
         let printed = String::from_utf8_lossy(&output.stdout).trim().to_owned();

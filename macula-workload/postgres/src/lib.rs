@@ -2,8 +2,9 @@
 //!
 //! | part | files |
 //! |---|---|
-//! | statements | `store`, `checks` |
-//! | the same for tables that Citus distributes | `citus` |
+//! | the choice of the tables, and their checks | `store`, `layout`, `checks` |
+//! | the tables on one server | `plain` |
+//! | the tables that Citus distributes | `citus` |
 //! | dead rows: reads that skip them, and their removal | `ranges`, `vacuum` |
 //! | the limit on connections, and time limits | `pool` |
 //! | one session, and the end of its statements | `connection`, `cancel` |
@@ -24,6 +25,7 @@ mod error;
 pub mod harness;
 mod layout;
 mod os;
+mod plain;
 mod pool;
 mod ranges;
 mod rules;

@@ -3,7 +3,6 @@
 //! A server notices a closed socket only when it replies. So a connection counts against the limit until the server has ended
 //! its statement, and not only while a caller waits for it.
 
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -16,8 +15,6 @@ use tokio_postgres::error::SqlState;
 use crate::connection::DatabaseConnection;
 use crate::dialer::PrimaryDialer;
 use crate::error::Error;
-use crate::ranges::RangeReader;
-use crate::vacuum::TableTuner;
 
 /// Time limit of an operation, with the wait for a connection.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,12 +33,6 @@ pub(crate) struct DatabasePool {
     pub(crate) dialer: Arc<tokio::sync::Mutex<PrimaryDialer>>,
     /// Database and schema in which the store was found. With another role, a session can have other tables of the same names.
     pub(crate) schema: OnceLock<String>,
-    /// True if the last check has found tables that Citus distributes.
-    pub(crate) is_distributed: AtomicBool,
-    /// Setting with which the server can lose commits, as of the last check.
-    pub(crate) hazard: Mutex<Option<&'static str>>,
-    pub(crate) ranges: RangeReader,
-    pub(crate) tuner: TableTuner,
     timeout: Duration,
     /// A connection has a permit unless it is idle, and is only made if none is idle.
     permits: Arc<Semaphore>,
@@ -146,14 +137,19 @@ impl DatabasePool {
             connections_max,
             dialer: Arc::new(dialer.into()),
             schema: OnceLock::new(),
-            is_distributed: AtomicBool::new(false),
-            hazard: None.into(),
-            ranges: RangeReader::default(),
-            tuner: TableTuner::default(),
             timeout,
             permits: Arc::new(Semaphore::new(connections_max)),
             state: Mutex::default(),
         })
+    }
+
+    /// Returns a pool with the same time limit, for another server or purpose.
+    pub(crate) fn sibling(&self, dialer: PrimaryDialer, connections_max: usize) -> Arc<Self> {
+        Self::new(dialer, connections_max, self.timeout)
+    }
+
+    pub(crate) const fn connections_max(&self) -> usize {
+        self.connections_max
     }
 
     /// Runs an operation within the time limit. If the future is dropped, the statement is cancelled too.
@@ -202,7 +198,7 @@ impl DatabasePool {
         borrowed.after = if ends_session { AfterUse::Close } else { AfterUse::Reuse };
         match result {
             Err(error) if is_late && error.rollback_code() == Some(&SqlState::QUERY_CANCELED) => {
-                Err(Error::Unusable(format!(
+                Err(Error::Cancelled(format!(
                     "{}, and `macula doctor` shows whether it waits for a lock: {error}",
                     Error::Silent(limit)
                 )))
@@ -325,7 +321,10 @@ fn may_be_failover(error: &Error) -> bool {
             error.rollback_code().is_none_or(|code| *code == SqlState::READ_ONLY_SQL_TRANSACTION)
         }
         Error::Standby | Error::ReadOnly | Error::Silent(_) => true,
-        Error::Unreplicated(_) | Error::Unconfirmed(_) | Error::Unusable(_) => false,
+        Error::Unreplicated(_)
+        | Error::Unconfirmed(_)
+        | Error::Cancelled(_)
+        | Error::Unusable(_) => false,
     }
 }
 

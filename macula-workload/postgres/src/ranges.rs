@@ -20,6 +20,7 @@ use tokio_postgres::types::Type;
 use self::known::{KEYS_MAX, KnownRange, KnownRanges};
 pub(crate) use self::known::{KeyOrder, OrderedRange};
 use self::statements::RangeStatements;
+pub(crate) use self::statements::page_statement;
 use crate::connection::{DatabaseConnection, SqlValues, column};
 use crate::error::Error;
 use crate::vacuum::VacuumHorizon;
@@ -131,7 +132,7 @@ struct PageQuery<'a> {
 }
 
 impl PageQuery<'_> {
-    async fn run(&self, sql: &'static str, further: &SqlValues<'_>) -> Result<Vec<Row>, Error> {
+    async fn run(&self, sql: &str, further: &SqlValues<'_>) -> Result<Vec<Row>, Error> {
         let common: &SqlValues<'_> = &[
             (&self.range.bounds.start, Type::BYTEA),
             (&self.range.bounds.end, Type::BYTEA),
@@ -213,7 +214,7 @@ fn found_rows(rows: &[Row]) -> Result<i64, Error> {
     if rows.is_empty() { Ok(0) } else { column(rows.first(), 2) }
 }
 
-/// Returns the statement for a page within the partition `$5` of distributed tables.
+/// Returns the statement for a page within the partition `$5` of the tables that release 0.4.0 has created on Citus.
 pub(crate) fn partition_statement(order: KeyOrder) -> &'static str {
     &RangeStatements::of(order).in_partition
 }

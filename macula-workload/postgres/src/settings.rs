@@ -36,6 +36,7 @@ impl DatabaseHost {
 }
 
 /// Content of the files.
+#[derive(Clone)]
 pub(crate) struct DatabaseSettings {
     pub(crate) hosts: Vec<DatabaseHost>,
     /// All options but the hosts and those of TLS.

@@ -1,6 +1,8 @@
 //! Failures of the entity store in PostgreSQL.
 
 mod citus;
+mod citus_backups;
+mod earlier_citus;
 mod failover;
 mod fixture;
 mod rights;

@@ -30,6 +30,7 @@ impl CommitMetrics {
             Err(EntityStoreError::Fenced) => "fenced",
             Err(EntityStoreError::Full(_)) => "full",
             Err(EntityStoreError::Failed(_)) => "failed",
+            Err(EntityStoreError::Moved) => "moved",
         };
         metrics::counter!(COMMITS, "outcome" => outcome).increment(1);
     }

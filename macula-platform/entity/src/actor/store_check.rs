@@ -1,5 +1,6 @@
 //! Periodic check whether this host can use the store of the entities, and decode their states.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,7 @@ use crate::rows;
 use crate::runtime::EntityRuntime;
 use crate::runtime::condition::HostOperation;
 use crate::store::EntityStore;
+use crate::store::servers::{PartitionSet, StoreServers};
 use crate::wire::StoreMarker;
 
 /// Number of times that a request to the store and its response wait for a thread.
@@ -26,11 +28,49 @@ const WAITS: u32 = 4;
 /// Time after which a repeated check of the embedded store passes without its read. That read times out later.
 const EMBEDDED_READ_WAIT: Duration = Duration::from_secs(2);
 
+/// Store that has last passed its check, with its marker.
+#[derive(Clone, Default)]
+pub(super) struct CheckedStore(Arc<Mutex<Option<MarkedStore>>>);
+
+struct MarkedStore {
+    marker: StoreMarker,
+    store: Arc<dyn EntityStore>,
+}
+
 pub(super) struct StoreCheck {
     pub(super) runtime: EntityRuntime,
     pub(super) inbox: InputQueue<Input>,
-    /// Store that has last passed its check.
-    pub(super) store: Arc<Mutex<Option<Arc<dyn EntityStore>>>>,
+    pub(super) store: CheckedStore,
+}
+
+impl CheckedStore {
+    pub(super) fn get(&self) -> Option<Arc<dyn EntityStore>> {
+        self.0.lock().as_ref().map(|checked| Arc::clone(&checked.store))
+    }
+
+    fn with_marker(&self, marker: &StoreMarker) -> Option<Arc<dyn EntityStore>> {
+        let checked = self.0.lock();
+        checked.as_ref().filter(|it| it.marker == *marker).map(|it| Arc::clone(&it.store))
+    }
+
+    /// Sets the store, and returns the earlier one.
+    fn replace(
+        &self,
+        marker: StoreMarker,
+        store: Arc<dyn EntityStore>,
+    ) -> Option<Arc<dyn EntityStore>> {
+        self.0.lock().replace(MarkedStore { marker, store }).map(|earlier| earlier.store)
+    }
+}
+
+/// Tells the host about the servers of its store, and notes those that are down as a finding.
+pub(super) fn report_servers(
+    runtime: &EntityRuntime,
+    inbox: &InputQueue<Input>,
+    servers: Option<Arc<StoreServers>>,
+) {
+    runtime.record(HostOperation::Servers, servers.as_ref().and_then(|servers| servers.problem()));
+    inbox.push_unbounded(Input::Host(host::Input::Servers(servers)));
 }
 
 impl StoreCheck {
@@ -54,8 +94,40 @@ impl StoreCheck {
             return Ok(sampled);
         };
 
+        let store = match self.store.with_marker(marker) {
+            Some(earlier) if earlier.servers().is_some() => {
+                self.reopen_spread(marker, earlier).await?
+            }
+            _ => self.open(marker, &kinds).await?,
+        };
+        // Other hosts may reach the servers, so the shards should move to them.
+        if let Some(servers) = store.servers().filter(|it| it.working() == PartitionSet::EMPTY) {
+            return Err(Error::Unavailable(servers.problem().unwrap_or_default()));
+        }
+
+        for (kind, hosted) in &kinds {
+            sampled.insert(Arc::clone(kind), self.sample(&*store, kind, hosted).await?);
+        }
+
+        self.note_hazard(store.hazard());
+        self.adopt(marker, store);
+        Ok(sampled)
+    }
+
+    /// Opens a store, and reports it if it is silent.
+    async fn open(
+        &self,
+        marker: &StoreMarker,
+        kinds: &BTreeMap<Arc<str>, Arc<KindRuntime>>,
+    ) -> Result<Arc<dyn EntityStore>, Error> {
+        let parts = &self.runtime.0.parts;
         let mut open = std::pin::pin!(async {
             let store = parts.stores.open_marked(marker).await?;
+            // One of several servers may be down, and the check has to pass without it.
+            if store.servers().is_some() {
+                return Ok(store);
+            }
+
             // Access rules may keep this node from the rows.
             for kind in kinds.keys() {
                 let began = TokioClock.now();
@@ -69,34 +141,51 @@ impl StoreCheck {
         // The embedded store has no id.
         let is_embedded = marker.id.is_empty();
         let has_worked = self.has_worked();
-        let store = tokio::select! {
+        tokio::select! {
             biased;
             store = &mut open => store,
             () = self.report_silence(), if !is_embedded => open.await,
             // If the embedded store is silent, the lease ends. A read that only waits behind other calls is no reason to give up
             // the shards.
             () = sleep(EMBEDDED_READ_WAIT), if is_embedded && has_worked => parts.stores.open_marked(marker).await,
-        }?;
-
-        for (kind, hosted) in &kinds {
-            sampled.insert(Arc::clone(kind), self.sample(&*store, kind, hosted).await?);
         }
+    }
 
-        self.note_hazard(store.hazard());
+    /// Opens a store with several servers again. Such a store finds its silent servers itself, and commits need no coordinator.
+    async fn reopen_spread(
+        &self,
+        marker: &StoreMarker,
+        earlier: Arc<dyn EntityStore>,
+    ) -> Result<Arc<dyn EntityStore>, Error> {
+        let has_worked = self.has_worked();
+        let opened = self.runtime.0.parts.stores.open_marked(marker).await;
+        let lacks_coordinator =
+            earlier.servers().is_some_and(|it| it.coordinator_failure.is_some());
+        match opened {
+            Err(Error::Unavailable(_)) if has_worked && lacks_coordinator => Ok(earlier),
+            opened => opened,
+        }
+    }
 
+    /// Makes a store that has passed its check the one that the host uses.
+    fn adopt(&self, marker: &StoreMarker, store: Arc<dyn EntityStore>) {
         let is_partitioned = store.is_partitioned();
-        let earlier = self.store.lock().replace(store);
-        // A host begins without partitions, so the checks of the usual stores need not wake it.
-        if is_partitioned || earlier.is_some_and(|earlier| earlier.is_partitioned()) {
+        let servers = store.servers();
+        let earlier = self.store.replace(marker.clone(), store);
+
+        // A host begins with one server and without partitions, so the checks of the usual stores need not wake it.
+        if is_partitioned || earlier.as_ref().is_some_and(|earlier| earlier.is_partitioned()) {
             self.inbox.push_unbounded(Input::Host(host::Input::Partitioned(is_partitioned)));
         }
-        Ok(sampled)
+        if servers.is_some() || earlier.is_some_and(|earlier| earlier.servers().is_some()) {
+            report_servers(&self.runtime, &self.inbox, servers);
+        }
     }
 
     /// Returns true if the last check has passed.
     fn has_worked(&self) -> bool {
         let has_failed = self.runtime.0.condition.lock().failure_of(HostOperation::Check).is_some();
-        !has_failed && self.store.lock().is_some()
+        !has_failed && self.store.get().is_some()
     }
 
     fn note_hazard(&self, hazard: Option<String>) {
@@ -181,11 +270,9 @@ async fn sleep_past_stall(at: Instant, extra_max: Duration) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use macula_core::driver::InputQueue;
 
-    use super::StoreCheck;
+    use super::{CheckedStore, StoreCheck};
     use crate::harness::ClusterSetup;
     use crate::runtime::condition::HostOperation;
     use crate::tests::cluster::AccountCluster;
@@ -196,7 +283,8 @@ mod tests {
         let cluster = AccountCluster::start(1, setup).await;
         let runtime = cluster.hosts[&11].runtime.clone();
         let (marker, _) = runtime.read_table().await.unwrap().marker.unwrap();
-        let check = StoreCheck { runtime, inbox: InputQueue::new(1), store: Arc::default() };
+        let check =
+            StoreCheck { runtime, inbox: InputQueue::new(1), store: CheckedStore::default() };
         check.run(Some(&marker)).await.unwrap();
 
         cluster.world.cut(11);

@@ -21,6 +21,7 @@ use tokio::time::sleep;
 use super::assertions;
 use super::faults::{FaultRates, FaultyPort, FaultyStore, MemoryStore, SharedRates};
 use super::host_faults::{HostFaults, WithFaults};
+use super::servers::{SimulatedServers, SpreadStore};
 use super::system_kind::PlainSystemKind;
 use crate::rows::record::EntityRecord;
 use crate::store::scan::RowScan;
@@ -72,6 +73,8 @@ pub struct SimulatedCluster<P> {
     pub probe: P,
     pub setup: ClusterSetup,
     pub memory: Arc<MemoryStore>,
+    /// Servers of that store, if it has [several](ClusterSetup::workers).
+    pub servers: Arc<Mutex<SimulatedServers>>,
     pub voter_clocks: [Arc<Skewed>; 3],
     /// Time of the wall clock at the start of the cluster.
     pub wall_start: Arc<Mutex<Duration>>,
@@ -89,8 +92,10 @@ pub struct ClusterSetup {
     pub version: String,
     /// True if the entities begin in the key-value store, and not in the [`MemoryStore`].
     pub is_embedded: bool,
-    /// True if the stores are partitioned, as Citus is.
+    /// True if the stores are partitioned, as the tables of release 0.4.0 are on Citus.
     pub is_partitioned: bool,
+    /// Number of the workers over which the [`MemoryStore`] is spread; 0 for a single server.
+    pub workers: u32,
     /// True for one voter in place of three, which takes less time to simulate.
     pub has_one_voter: bool,
     #[cfg(test)]
@@ -114,15 +119,20 @@ fn runtime<P: HostProgram>(
     world: &World,
     number: u8,
     setup: &ClusterSetup,
-    parts: (&SharedRates, &Arc<MemoryStore>),
+    rates: &SharedRates,
+    memory: &Arc<MemoryStore>,
+    servers: &Arc<Mutex<SimulatedServers>>,
 ) -> EntityRuntime {
-    let (rates, memory) = parts;
+    let mut database: Arc<dyn EntityStore> =
+        Arc::new(WithFaults(Arc::clone(memory), Arc::clone(&setup.faults)));
+    if setup.workers > 0 {
+        database = Arc::new(SpreadStore::new(database, Arc::clone(servers)));
+    }
+
     let kv = world.client_at(number, false);
     let faulty = |store: Arc<dyn EntityStore>| Arc::new(FaultyStore(store, Arc::clone(rates)));
-    let mut stores = [
-        ("kv", faulty(Arc::new(EmbeddedStore::new(&kv)))),
-        ("memory", faulty(Arc::new(WithFaults(Arc::clone(memory), Arc::clone(&setup.faults))))),
-    ];
+    let mut stores =
+        [("kv", faulty(Arc::new(EmbeddedStore::new(&kv)))), ("memory", faulty(database))];
     stores.rotate_left(usize::from(setup.is_embedded));
     let port = From(Arc::clone(&world.group.wires), node(number), Lane::Application);
     let runtime = EntityRuntime::new(EntityRuntimeParts {
@@ -188,7 +198,8 @@ impl<P: HostProgram> SimulatedCluster<P> {
         };
         let rates = Arc::new(Mutex::new(rates));
         let memory = Arc::default();
-        let caller = runtime::<P>(&world, CALLER, &setup, (&rates, &memory));
+        let servers = Arc::new(Mutex::new(SimulatedServers::new(setup.workers)));
+        let caller = runtime::<P>(&world, CALLER, &setup, &rates, &memory, &servers);
         let mut cluster = Self {
             world,
             hosts: BTreeMap::new(),
@@ -197,6 +208,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
             probe: P::default(),
             setup,
             memory,
+            servers,
             voter_clocks,
             wall_start,
             dead: BTreeSet::new(),
@@ -216,8 +228,14 @@ impl<P: HostProgram> SimulatedCluster<P> {
 
     pub async fn add_host(&mut self) -> u8 {
         self.last_number += 1;
-        let runtime =
-            runtime::<P>(&self.world, self.last_number, &self.setup, (&self.rates, &self.memory));
+        let runtime = runtime::<P>(
+            &self.world,
+            self.last_number,
+            &self.setup,
+            &self.rates,
+            &self.memory,
+            &self.servers,
+        );
         let backoff = Backoff::exponential(Duration::from_millis(100), Duration::from_secs(1));
         let mut root = Supervisor::new("root").unwrap().intensity(100, Duration::from_secs(1));
         let mut kinds = Vec::new();
@@ -299,6 +317,7 @@ impl<P> Drop for SimulatedCluster<P> {
     fn drop(&mut self) {
         self.hosts.values().for_each(|host| host.runtime.close());
         let invalid = self.rates.lock().invalid_commit.take();
+        let invalid = invalid.or_else(|| self.servers.lock().invalid_commit.take());
         assert!(invalid.is_none() || std::thread::panicking(), "an invalid commit: {invalid:?}");
 
         let violation = assertions::take_failure().or_else(|| self.setup.violation.get().cloned());

@@ -18,8 +18,12 @@ use tokio::time::sleep;
 
 use crate::address::SYSTEM_KIND;
 use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, WIDE_COMMIT_ROWS_MAX};
+use crate::store::ownership::LINK_FENCE_PREFIX;
 use crate::wire::Request;
-use crate::{EntityStore, EntityStoreError, RowPage, StoreCommit, StoreFuture, StorePartition};
+use crate::{
+    EntityStore, EntityStoreError, PartitionSet, RowPage, RowRange, StoreCommit, StoreFuture,
+    StorePartition, StoreServers,
+};
 
 /// Faults that the stores and the ports of all nodes draw.
 #[derive(Debug)]
@@ -83,7 +87,7 @@ impl FaultRates {
 #[derive(Debug, Default)]
 pub struct MemoryStore {
     pub rows: Mutex<BTreeMap<String, Bytes>>,
-    fences: Mutex<BTreeMap<String, u64>>,
+    pub fences: Mutex<BTreeMap<String, u64>>,
     /// Size in bytes, of which commits may fill the same parts as in the key-value store.
     pub quota: Mutex<Option<usize>>,
     /// True if the store takes no wide commits. A test sets this before the first one.
@@ -252,25 +256,21 @@ impl EntityStore for FaultyStore {
         self.run(|store| async move { store.get(key).await })
     }
 
-    fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
-        let rates = Arc::clone(&self.1);
-        rates.lock().ranges.iter_mut().for_each(|ranges| ranges.push(from.clone()));
-        self.run(|store| async move {
-            store
-                .range(from, to, max)
-                .await
-                .inspect(|page| rates.lock().rows_read += page.rows.len())
-        })
+    fn range(&self, from: String, to: String, rows_max: usize) -> StoreFuture<'_, RowPage> {
+        self.range_within(PartitionSet::ALL, RowRange { from, to, rows_max, is_descending: false })
     }
 
-    fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+    fn range_rev(&self, from: String, to: String, rows_max: usize) -> StoreFuture<'_, RowPage> {
+        self.range_within(PartitionSet::ALL, RowRange { from, to, rows_max, is_descending: true })
+    }
+
+    fn range_within(&self, partitions: PartitionSet, range: RowRange) -> StoreFuture<'_, RowPage> {
         let rates = Arc::clone(&self.1);
-        rates.lock().ranges.iter_mut().for_each(|ranges| ranges.push(from.clone()));
+        rates.lock().ranges.iter_mut().for_each(|ranges| ranges.push(range.from.clone()));
         self.run(|store| async move {
-            store
-                .range_rev(from, to, max)
-                .await
-                .inspect(|page| rates.lock().rows_read += page.rows.len())
+            let page = store.range_within(partitions, range).await?;
+            rates.lock().rows_read += page.rows.len();
+            Ok(page)
         })
     }
 
@@ -281,6 +281,10 @@ impl EntityStore for FaultyStore {
 
     fn takes_wide_commits(&self) -> bool {
         self.0.takes_wide_commits()
+    }
+
+    fn servers(&self) -> Option<Arc<StoreServers>> {
+        self.0.servers()
     }
 
     fn is_partitioned(&self) -> bool {
@@ -297,7 +301,8 @@ impl EntityStore for FaultyStore {
         let is_short =
             |(_, value): &(_, Option<Bytes>)| value.as_ref().is_none_or(|it| it.len() < 56 << 10);
         let is_of_journal = commit.fences.len() == 1 && commit.writes.iter().all(is_short);
-        let is_wide = (is_of_keeper || is_of_journal) && self.takes_wide_commits();
+        let is_of_links = commit.fences.iter().all(|(it, _)| it.starts_with(LINK_FENCE_PREFIX));
+        let is_wide = (is_of_keeper || is_of_journal || is_of_links) && self.takes_wide_commits();
         let rows_max = if is_wide { WIDE_COMMIT_ROWS_MAX } else { COMMIT_ROWS_MAX };
         let keys: BTreeSet<_> = commit.writes.iter().map(|(key, _)| key).collect();
         let values = commit.writes.iter().flat_map(|(_, value)| value).map(Bytes::len);

@@ -83,6 +83,10 @@ impl<P: HostProgram> SimulatedCluster<P> {
 
     /// Causes a fault, or mends some. Returns true if the caller has to cause one of a host instead.
     pub async fn strike(&mut self, rng: &mut SeededRng, background: &mut JoinSet<()>) -> bool {
+        if self.setup.workers > 0 && rng.gen_bool(0.4) {
+            self.servers.lock().strike(rng);
+        }
+
         let world = &mut self.world;
         let nodes = || (1..=self.setup.voters()).chain([CALLER]).chain(self.hosts.keys().copied());
         let (victim, other, voter) =
@@ -139,6 +143,7 @@ impl<P: HostProgram> SimulatedCluster<P> {
 
     pub async fn heal(&mut self) {
         self.mend();
+        self.servers.lock().outages.clear();
         self.world.group.wires.paused.lock().clear();
         self.world.start_all(self.setup.voters()).await.unwrap();
         let mut rates = self.rates.lock();

@@ -10,6 +10,7 @@ use crate::limits::ID_LEN_MAX;
 use crate::rows;
 use crate::rows::record::EntityRecord;
 use crate::store::EntityStore;
+use crate::store::scan::RowScan;
 
 /// Maximum number of reads for a sample. Each byte of a prefix that all ids share costs one read without rows.
 const READS_MAX: usize = ID_LEN_MAX + 64;
@@ -67,7 +68,8 @@ impl StateSample {
             }
             let Some((from, to)) = ranges.pop() else { break };
 
-            let page = store.range(from, to.clone(), READ_ROWS_MAX).await?;
+            let scan = RowScan::between(store, from, to.clone()).page_rows(READ_ROWS_MAX);
+            let page = scan.available().first_page().await?;
             for (key, value) in &page.rows {
                 if let Some(Ok(address)) =
                     key.strip_prefix(&prefix).map(|id| EntityAddress::new(kind, id))

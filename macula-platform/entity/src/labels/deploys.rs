@@ -176,15 +176,15 @@ async fn read_sample(
     }
 
     let states = rows::states(kind);
-    let mut page = RowScan::of_prefix(store, &states).first_page().await?;
+    let mut page = RowScan::of_prefix(store, &states).available().first_page().await?;
     if !page.has_more {
         return Ok(page.rows);
     }
 
     for name in names {
         let prefix = format!("{}{name}/", rows::labels(kind));
-        let labelled =
-            RowScan::of_prefix(store, &prefix).page_rows(SAMPLED_PER_LABEL).first_page().await?;
+        let scan = RowScan::of_prefix(store, &prefix).page_rows(SAMPLED_PER_LABEL).available();
+        let labelled = scan.first_page().await?;
         for (label, _) in labelled.rows {
             let Some((_, id)) = label.split_once('\t') else { continue };
             let key = format!("{states}{id}");

@@ -34,7 +34,7 @@ pub struct LabelPage<S> {
     pub rows: Vec<LabelRow<S>>,
     /// Cursor for [`LabelQuery::after`]; `None` on the last page.
     pub next: Option<String>,
-    /// True if rows may be missing or wrong: the label is new or has changed, or the kind has no host.
+    /// True if rows may be missing or wrong: the label is new or has changed, the kind has no host, or a worker of Citus is down.
     pub is_partial: bool,
 }
 
@@ -70,6 +70,12 @@ pub struct LabelQuery {
     is_reverse: bool,
     after: Option<String>,
     max: usize,
+}
+
+/// Rows of a label that a search has read.
+struct FoundLabels {
+    page: RowPage,
+    has_all_servers: bool,
 }
 
 /// Lists the entities of a kind that have a label.
@@ -172,7 +178,9 @@ impl LabelQuery {
                 || is_label_checked(runtime, &table, kind, label).await?;
 
             let keys = self.filter.keys(label)?;
-            let found = self.read(&*store, keys.ranges).await?;
+            let FoundLabels { page: found, has_all_servers } =
+                self.read(&*store, keys.ranges).await?;
+            let is_complete = is_complete && has_all_servers;
 
             // A bound that is no integer is an error only if nothing else matches, and the label is known to have integers.
             if found.rows.is_empty() && is_complete {
@@ -194,10 +202,10 @@ impl LabelQuery {
         &self,
         store: &dyn EntityStore,
         ranges: Vec<Range<String>>,
-    ) -> Result<RowPage, Error> {
+    ) -> Result<FoundLabels, Error> {
         let last = self.last_key()?;
         let labels = rows::labels(&self.kind);
-        let mut reads = Vec::new();
+        let mut scans = Vec::new();
         for Range { mut start, mut end } in ranges {
             match &last {
                 Some(last) if self.is_reverse => end = end.min(last.clone()),
@@ -207,16 +215,17 @@ impl LabelQuery {
 
             let scan =
                 RowScan::between(store, format!("{labels}{start}"), format!("{labels}{end}"));
-            let scan = scan.page_rows(self.max);
+            let scan = scan.page_rows(self.max).available();
             if self.is_reverse {
-                reads.insert(0, scan.order(ScanOrder::Descending).first_page());
+                scans.insert(0, scan.order(ScanOrder::Descending));
             } else {
-                reads.push(scan.first_page());
+                scans.push(scan);
             }
         }
 
         let mut found = RowPage::default();
-        for page in try_join_all(reads).await? {
+        let reads: Vec<_> = scans.iter_mut().map(RowScan::next_page).collect();
+        for page in try_join_all(reads).await?.into_iter().flatten() {
             found.rows.extend(page.rows);
             found.has_more = page.has_more || found.rows.len() > self.max;
             if found.has_more {
@@ -224,7 +233,7 @@ impl LabelQuery {
             }
         }
         found.rows.truncate(self.max);
-        Ok(found)
+        Ok(FoundLabels { page: found, has_all_servers: !scans.iter().any(RowScan::is_partial) })
     }
 
     /// Returns the key that the cursor names, without the prefix of the kind.

@@ -4,6 +4,7 @@
 //! cluster continues with its old store, from which nothing is deleted.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,14 +17,17 @@ use tokio::time::sleep;
 
 use crate::address::ShardId;
 use crate::error::Error;
-use crate::limits::{COMMIT_LEN_MAX, COMMIT_ROWS_MAX, SHARDS};
+use crate::forwarding::settle;
+use crate::limits::{COMMIT_ROWS_MAX, SHARDS};
 use crate::placement::directory;
 use crate::placement::table::{COPY_KEY, PlacementTable};
+use crate::rows::fenced_writer::FencedWriter;
+use crate::rows::outbox::OUTBOX;
 use crate::runtime::EntityRuntime;
+use crate::store::EntityStore;
 use crate::store::ownership::{check_earlier_use, check_owner, take_ownership};
 use crate::store::scan::RowScan;
 use crate::store::selection::put_marker;
-use crate::store::{EntityStore, StoreCommit};
 use crate::wire::{Request, Response, StoreMarker};
 use crate::{rows, service};
 
@@ -95,14 +99,16 @@ pub(crate) async fn copy(
     while_paused(kv, Some(chosen), async |began| {
         let earlier_kinds = table.kinds.into_keys().collect();
         fence_owners(&*source, &wait_for_owners(kv).await?, &earlier_kinds).await?;
+        Box::pin(settle(&*source, None)).await?;
 
-        let epoch = target.acquire(vec![COPY_FENCE.to_owned()]).await?;
+        let writer = FencedWriter::open(Arc::clone(&target), COPY_FENCE.to_owned()).await?;
+        writer.check_complete()?;
         // If this process was paused, the target may be in use by now. From here on, a later copy fences this one.
         if kv.get(COPY_KEY).await?.is_none_or(|found| found.created != began) {
             return Err(lost_lease());
         }
 
-        let (entities, messages) = replace_rows(&*source, &*target, epoch).await?;
+        let (entities, messages) = replace_rows(&*source, &*target, &writer).await?;
         switch(kv, began, &new_marker).await?;
         Ok(CopyReport { from: marker.name, entities, messages, unchecked_hosts: Vec::new() })
     })
@@ -219,7 +225,7 @@ async fn wait_for_owners(kv: &Kv) -> Result<PlacementTable, Error> {
 async fn fence_owners(
     source: &dyn EntityStore,
     table: &PlacementTable,
-    earlier_kinds: &BTreeSet<std::sync::Arc<str>>,
+    earlier_kinds: &BTreeSet<Arc<str>>,
 ) -> Result<(), Error> {
     for kind in table.kinds.keys().chain(earlier_kinds).collect::<BTreeSet<_>>() {
         let fence = |number| rows::fence(&ShardId { number, kind: kind.clone() });
@@ -232,19 +238,14 @@ async fn fence_owners(
 async fn replace_rows(
     source: &dyn EntityStore,
     target: &dyn EntityStore,
-    epoch: u64,
+    writer: &FencedWriter,
 ) -> Result<(u64, u64), Error> {
-    let commit = |writes| {
-        target.commit(StoreCommit {
-            fences: vec![(COPY_FENCE.to_owned(), epoch)],
-            writes,
-            is_deletion: false,
-        })
-    };
-
-    for mut scan in table_scans(target) {
+    // An earlier use of the target may have left messages on their way.
+    let outbox = target.servers().map(|_| RowScan::of_prefix(target, OUTBOX));
+    for mut scan in outbox.into_iter().chain(table_scans(target)) {
         while let Some(page) = scan.next_page().await? {
-            commit(page.rows.into_iter().map(|(key, _)| (key, None)).collect()).await?;
+            let deletions: Vec<_> = page.rows.into_iter().map(|(key, _)| (key, None)).collect();
+            writer.write(&deletions, false).await?;
         }
     }
 
@@ -253,24 +254,18 @@ async fn replace_rows(
     for mut scan in table_scans(source) {
         while let Some(page) = scan.next_page().await? {
             let mut writes = Vec::new();
-            let mut len = 0;
             for (key, value) in page.rows {
                 entities += u64::from(key.starts_with("state/"));
                 messages += u64::from(key.starts_with("inbox/"));
-                if len + key.len() + value.len() > COMMIT_LEN_MAX {
-                    commit(std::mem::take(&mut writes)).await?;
-                    len = 0;
-                }
-                len += key.len() + value.len();
                 writes.push((key, Some(value)));
             }
-            commit(writes).await?;
+            writer.write(&writes, false).await?;
         }
     }
     Ok((entities, messages))
 }
 
-/// Returns a scan of each table of a store. The rows of a page fit into a commit, but their bytes may not.
+/// Returns a scan of each table of a store.
 fn table_scans(store: &dyn EntityStore) -> Vec<RowScan<'_>> {
     let scan = |table| RowScan::of_prefix(store, table).page_rows(COMMIT_ROWS_MAX);
     rows::TABLES.into_iter().rev().map(scan).collect()

@@ -89,7 +89,8 @@ pub struct EntityPage {
     pub ids: Vec<String>,
     /// Id or cursor after which the next page begins; `None` on the last page.
     pub next: Option<String>,
-    /// True if a list by label may lack entities or have wrong ones: the label is new or has changed, or the kind has no host.
+    /// True if the list may lack entities, because a worker of Citus is down. A list by label may also lack entities or have wrong
+    /// ones if the label is new or has changed, or the kind has no host.
     pub is_partial: bool,
 }
 
@@ -194,7 +195,8 @@ impl EntityRuntime {
         if let Some(id) = after {
             scan = scan.after(&format!("{states}{id}"));
         }
-        let page = scan.page_rows(max.clamp(1, PAGE_MAX)).first_page().await?;
+        let mut scan = scan.page_rows(max.clamp(1, PAGE_MAX)).available();
+        let page = scan.next_page().await?.unwrap_or_default();
         if page.rows.is_empty() {
             check_known(self, kind).await?;
         }
@@ -207,7 +209,7 @@ impl EntityRuntime {
         };
         let next = if page.has_more { page.rows.last().and_then(id) } else { None };
         let ids = page.rows.iter().filter(exists).filter_map(id).collect();
-        Ok(EntityPage { ids, next, is_partial: false })
+        Ok(EntityPage { ids, next, is_partial: scan.is_partial() })
     }
 
     /// Reads the kinds that have rows and no host.

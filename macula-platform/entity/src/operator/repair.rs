@@ -12,7 +12,7 @@ use macula_core::wire;
 use macula_platform_store::kv::command::Revision;
 
 use super::damaged_rows::delete_damaged_rows;
-use super::unhosted::{UnhostedEpoch, is_unhosted, take_epoch};
+use super::unhosted::{UnhostedEpoch, commit_unhosted, is_unhosted, take_epoch};
 use super::unhosted_erasure::erase_rows;
 use super::unknown_kinds::check_known;
 use crate::address::EntityAddress;
@@ -222,7 +222,7 @@ async fn repair_rows(
     };
 
     shorten_record(draft.record_mut(), wall_ms)?;
-    match store.commit(draft.take_commit(address, epoch, wall_ms)).await {
+    match commit_unhosted(store, draft.take_commit(address, epoch, wall_ms)).await {
         Ok(()) => Ok(count),
         Err(error @ EntityStoreError::Failed(_)) => Err(Error::Unknown(error.to_string())),
         Err(error) => Err(error.into()),

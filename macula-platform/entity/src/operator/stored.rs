@@ -191,6 +191,10 @@ pub async fn read_states(
     let states = rows::states(kind);
 
     let mut scan = RowScan::of_prefix(&*store, &format!("{states}{prefix}")).page_rows(PAGE_MAX);
+    if only_own {
+        // These states are for the node's findings and metrics, which should go on for the servers that work.
+        scan = scan.available();
+    }
     let mut found = Vec::new();
     while let Some(page) = scan.next_page().await? {
         for (key, row) in &page.rows {

@@ -1,11 +1,12 @@
 //! Right of an operator's node to write the rows of an entity that no node hosts.
 
 use crate::address::EntityAddress;
-use crate::error::Error;
+use crate::error::{EntityStoreError, Error};
+use crate::forwarding::forward_all;
 use crate::placement::table::PlacementTable;
-use crate::rows;
+use crate::rows::{self, outbox};
 use crate::runtime::EntityRuntime;
-use crate::store::EntityStore;
+use crate::store::{EntityStore, StoreCommit};
 
 /// Epoch of a shard without a host. A commit under it fails if a host or another operator has come since.
 pub(super) struct UnhostedEpoch {
@@ -38,4 +39,19 @@ pub(super) async fn take_epoch(
         return Ok(None);
     }
     Ok(Some(UnhostedEpoch { epoch, table: later }))
+}
+
+/// Writes a commit of an entity without a host, and forwards its messages, because no host may be there to do that.
+pub(super) async fn commit_unhosted(
+    store: &dyn EntityStore,
+    commit: StoreCommit,
+) -> Result<(), EntityStoreError> {
+    let commit = outbox::divert(store, commit);
+    let keys = commit.writes.iter().map(|(key, _)| key);
+    let diverted = keys.filter(|key| key.starts_with(outbox::OUTBOX)).cloned().collect();
+    store.commit(commit).await?;
+
+    // The commit has succeeded in any case. Hosts, deletions and copies forward the messages that stay.
+    drop(Box::pin(forward_all(store, diverted)).await);
+    Ok(())
 }

@@ -11,7 +11,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use tokio::time::timeout;
 
 use super::stored::read_record;
-use super::unhosted::{is_unhosted, take_epoch};
+use super::unhosted::{commit_unhosted, is_unhosted, take_epoch};
 use crate::address::EntityAddress;
 use crate::draft::EntityDraft;
 use crate::draft::turn_changes::{TurnCause, TurnChanges, TurnFacts};
@@ -89,7 +89,7 @@ impl UnhostedCall<'_> {
         let reply = outcome.reply.clone();
 
         let Some(epoch) = epoch else { return Ok(Some(reply)) };
-        match store.commit(self.commit_of(epoch, record, outcome)?).await {
+        match commit_unhosted(&*store, self.commit_of(epoch, record, outcome)?).await {
             Ok(()) => Ok(Some(reply)),
             // Nothing is stored, so the host that has just taken the shard can serve the call.
             Err(EntityStoreError::Fenced)

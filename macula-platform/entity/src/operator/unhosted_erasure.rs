@@ -6,10 +6,12 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::wire;
 
 use super::stored::read_record;
+use super::unhosted::commit_unhosted;
 use crate::address::EntityAddress;
 use crate::draft::EntityDraft;
 use crate::draft::space::{EntityRemoval, RowBalance};
 use crate::error::{EntityStoreError, Error};
+use crate::forwarding::settle;
 use crate::limits::{MESSAGES_MAX, PAGE_ROWS, millis};
 use crate::placement::table::PlacementTable;
 use crate::rows;
@@ -45,6 +47,7 @@ pub(super) async fn erase_rows(
         record.note_keeper(keeper.id());
     }
 
+    Box::pin(settle(store, Some(address))).await?;
     let page = read_inbox(store, address, rows::inbox(address)).await?;
     if row.is_none() && page.rows.is_empty() && !record.has_keepers() {
         return Ok(0);
@@ -110,7 +113,9 @@ async fn advance(
         }
 
         draft.pending_mut().note_removal(EntityRemoval::Final);
-        store.commit(draft.take_commit(address, epoch, now_ms)).await.map_err(unfinished)?;
+        commit_unhosted(store, draft.take_commit(address, epoch, now_ms))
+            .await
+            .map_err(unfinished)?;
         if is_last {
             Box::pin(run_upkeep(store, epoch, address, draft)).await.map_err(unfinished)?;
             return Ok(has_dropped);
@@ -146,7 +151,7 @@ async fn run_upkeep(
 
         task.finish(draft.record_mut(), now_ms);
         draft.pending_mut().note_balance(RowBalance::Frees);
-        store.commit(draft.take_commit(address, epoch, now_ms)).await?;
+        commit_unhosted(store, draft.take_commit(address, epoch, now_ms)).await?;
     }
     Ok(())
 }

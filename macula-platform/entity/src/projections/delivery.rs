@@ -41,7 +41,7 @@ struct ProjectionDelivery<'a> {
     versions: Range<u64>,
     /// True if the current pass has stored a position.
     has_advanced: bool,
-    /// True if the current pass has left a mark.
+    /// True if the current pass has left a mark, or a server.
     is_partial: bool,
     /// True if the handler may have run since the voters last got a stamp.
     needs_stamp: bool,
@@ -96,9 +96,10 @@ impl ProjectionDelivery<'_> {
     /// Reads the marks in the order of their ids, so that no entity keeps out another.
     async fn pass(&mut self) -> Result<(), Error> {
         self.has_advanced = false;
-        self.is_partial = false;
+        let FencedProjection { store, keys, writer, .. } = self.fenced;
+        self.is_partial = writer.check_complete().is_err();
 
-        let mut scan = RowScan::of_prefix(&*self.fenced.store, &self.fenced.keys.marks);
+        let mut scan = RowScan::of_prefix(&**store, &keys.marks).within(writer.partitions());
         while let Some(page) = scan.next_page().await? {
             let mut marked = self.entities_of(page);
             self.is_partial |= self.pacer.remove_waiting(TokioClock.now(), &mut marked);

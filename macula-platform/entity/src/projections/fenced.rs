@@ -2,15 +2,20 @@
 
 use std::sync::Arc;
 
+use tokio::sync::oneshot;
+
 use super::status::ProjectionStatus;
 use super::task::ProjectionTask;
-use crate::background_scan::owner_status;
+use crate::address::ShardId;
 use crate::error::{EntityStoreError, Error};
 use crate::kind::KindRuntime;
-use crate::limits::COMMIT_ROWS_MAX;
+use crate::proto::Input;
+use crate::proto::host::{self, CallResponder};
+use crate::rows::fenced_writer::FencedWriter;
 use crate::rows::own::RowWrite;
 use crate::rows::projection::ProjectionKeys;
-use crate::store::{EntityStore, StoreCommit};
+use crate::store::EntityStore;
+use crate::wire::Response;
 
 /// Rows of a projection, under one epoch of its fence.
 pub(super) struct FencedProjection<'a> {
@@ -21,24 +26,20 @@ pub(super) struct FencedProjection<'a> {
     pub(super) store: Arc<dyn EntityStore>,
     /// True if the store is the voters' own, and no database.
     pub(super) is_embedded: bool,
-    pub(super) epoch: u64,
+    pub(super) writer: FencedWriter,
     /// Lock that a batch holds from its first read to its last write.
     pub(super) batch: tokio::sync::Mutex<()>,
 }
 
 impl FencedProjection<'_> {
-    /// Commits some writes in their order, and not atomically. A full store takes a write that `frees_space` in the end.
+    /// Commits some writes, not atomically. Those of one entity keep their order. A full store takes a write that `frees_space`
+    /// in the end.
     pub(super) async fn write(
         &self,
         writes: &[RowWrite],
         frees_space: bool,
     ) -> Result<(), EntityStoreError> {
-        for writes in writes.chunks(COMMIT_ROWS_MAX) {
-            let fences = vec![(self.keys.fence.clone(), self.epoch)];
-            let commit = StoreCommit { fences, writes: writes.to_vec(), is_deletion: frees_space };
-            self.store.commit(commit).await?;
-        }
-        Ok(())
+        Box::pin(self.writer.write(writes, frees_space)).await
     }
 
     /// Returns the names of the kind's projections that have a handler in this program.
@@ -47,11 +48,15 @@ impl FencedProjection<'_> {
         projections.filter(|it| it.handler.is_some()).map(|it| it.name).collect()
     }
 
-    /// Checks that the host of this node has the first shard, and so a lease.
+    /// Checks that the host of this node has the first shard, and so a lease. The server of that shard may be down.
     pub(super) async fn confirm_ownership(&self) -> Result<(), Error> {
         let ProjectionTask { runtime, kind, .. } = self.task;
-        let status = owner_status(runtime, runtime.0.parts.node, kind, vec![0]).await;
-        if status.is_some() { Ok(()) } else { Err(not_owner()) }
+        let (sender, response) = oneshot::channel();
+        let responder = CallResponder(Box::new(|response| drop(sender.send(response))));
+        let shard = ShardId { number: 0, kind: kind.as_str().into() };
+        runtime.send_to_host(Input::Host(host::Input::HasShard(shard, responder)));
+
+        if matches!(response.await, Ok(Response::Accepted)) { Ok(()) } else { Err(not_owner()) }
     }
 }
 

@@ -89,6 +89,7 @@ mod reply_rows;
 mod residence;
 mod runner;
 pub(super) mod scans;
+mod shard_servers;
 mod shards;
 mod step;
 mod store_results;
@@ -111,6 +112,7 @@ use crate::config::Config;
 use crate::error::EntityStoreError;
 use crate::placement::capabilities::OutdatedHost;
 use crate::rows::usage::TenantMeasurement;
+use crate::store::servers::StoreServerId;
 use crate::wire::Response;
 use activations::ActivationTable;
 use backlog::HostBacklog;
@@ -123,6 +125,7 @@ use large_states::LargeStates;
 use occupancy::{EntityOccupancy, NumberSequence};
 use problems::EntityProblems;
 use quota::TenantQuotas;
+use shard_servers::ShardServers;
 use shards::OwnedShards;
 use suspects::CrashSuspects;
 use wake_queue::WakeQueue;
@@ -143,7 +146,7 @@ const ACQUIRE_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    Acquire,
+    Acquire(StoreServerId),
     Close(ShardId),
     Scan(ShardId),
     Sweep(Arc<str>),
@@ -168,6 +171,7 @@ pub(crate) struct ShardHost {
     /// True for the embedded store, which shows only commits that a majority has.
     is_embedded: bool,
     takes_wide_commits: bool,
+    servers: ShardServers,
     /// Last error of an operation that calls wait for.
     store_error: Option<EntityStoreError>,
 
@@ -216,6 +220,7 @@ impl ShardHost {
             keeper_notes: HostKeeperNotes::default(),
             is_embedded: false,
             takes_wide_commits: false,
+            servers: ShardServers::default(),
             store_error: None,
             shards: OwnedShards::default(),
             activations: ActivationTable::default(),
@@ -340,15 +345,38 @@ impl ShardHost {
         }
     }
 
-    fn on_acquired(&mut self, now: Instant, result: &Result<u64, EntityStoreError>) {
+    fn set_servers(&mut self, now: Instant, servers: ShardServers) {
+        if servers == self.servers {
+            return;
+        }
+        let earlier = std::mem::replace(&mut self.servers, servers);
+        self.commits.regroup(&self.servers);
+        self.shards.note_servers();
+
+        // While a server was down, its entities were not read, and their wakes were dropped.
+        let has_returned = |shard: &&ShardId| {
+            earlier.failure_of(shard).is_some() && self.servers.failure_of(shard).is_none()
+        };
+        for shard in self.shards.ids().filter(has_returned).cloned().collect::<Vec<_>>() {
+            self.set_timer_by(Timer::Scan(shard.clone()), now);
+            self.advance_shard(now, &shard);
+        }
+    }
+
+    fn on_acquired(
+        &mut self,
+        now: Instant,
+        server: StoreServerId,
+        result: &Result<u64, EntityStoreError>,
+    ) {
         self.store_error = result.clone().err();
         let Ok(epoch) = result else {
-            self.shards.fail_request();
-            return self.timers.set(Timer::Acquire, now + ACQUIRE_DELAY);
+            self.shards.fail_request(server);
+            return self.timers.set(Timer::Acquire(server), now + ACQUIRE_DELAY);
         };
 
         // Without an epoch, the entities of a shard were not read, and its scans and wakes were dropped.
-        for shard in self.shards.finish_request(*epoch) {
+        for shard in self.shards.finish_request(server, *epoch) {
             if !planted!(self.bug, crate::bug::EntityDefect::SleepsAfterEpoch) {
                 self.advance_shard(now, &shard);
             }
@@ -415,6 +443,7 @@ impl Machine for ShardHost {
                 self.is_embedded = is_embedded;
                 self.commits.set_serial(is_embedded);
             }
+            Input::Servers(servers) => self.set_servers(now, ShardServers(servers)),
             Input::Partitioned(is_partitioned) => self.commits.set_partitioned(is_partitioned),
             Input::WideCommits(takes_them) => self.takes_wide_commits = takes_them,
             Input::Processes(processes) => self.set_processes(now, processes),
@@ -430,6 +459,12 @@ impl Machine for ShardHost {
                 self.outputs.push_back(Output::Respond(responder, response));
             }
             Input::Notify(addresses) => addresses.iter().for_each(|to| self.notify(now, to)),
+            Input::Forwarded(receivers) => self.outputs.push_back(Output::Notify(receivers)),
+            Input::HasShard(shard, responder) => {
+                let owns = self.shards.is_open(&shard);
+                let response = if owns { Response::Accepted } else { Response::NotOwner };
+                self.outputs.push_back(Output::Respond(responder, response));
+            }
             Input::Confirm { kind, shards, reply, responder } => {
                 // A search by label asks how complete the labels of some shards are. Only their owner's reply is valid.
                 let epoch =
@@ -438,7 +473,7 @@ impl Machine for ShardHost {
                 let response = if owns { Response::Done(Ok(reply)) } else { Response::NotOwner };
                 self.outputs.push_back(Output::Respond(responder, response));
             }
-            Input::Acquired(result) => self.on_acquired(now, &result),
+            Input::Acquired(server, result) => self.on_acquired(now, server, &result),
             Input::Loaded(id, result) => {
                 self.backlog.finish_load();
                 self.on_loaded(now, &id, result);
@@ -458,7 +493,7 @@ impl Machine for ShardHost {
         self.commits.set_time(now);
         while let Some(timer) = self.timers.due(now) {
             match timer {
-                Timer::Acquire => self.shards.allow_request(),
+                Timer::Acquire(server) => self.shards.allow_request(server),
                 Timer::Close(shard) => {
                     self.abort(now, &shard, "the shard has moved during the request");
                 }
@@ -476,7 +511,9 @@ impl Machine for ShardHost {
     fn poll_output(&mut self) -> Option<Output> {
         // Requests to the store are formed last, so that all inputs since the last poll share them.
         if self.outputs.is_empty() {
-            self.outputs.extend(self.shards.poll_request().map(Output::Acquire));
+            while let Some((server, fences)) = self.shards.poll_request(&self.servers) {
+                self.outputs.push_back(Output::Acquire(server, fences));
+            }
             self.send_commits();
             self.outputs.extend(self.followers.poll_notice().map(Output::Changed));
         }

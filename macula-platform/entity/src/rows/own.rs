@@ -11,7 +11,8 @@ use serde::Deserialize;
 
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::rows;
+use crate::rows::{self, outbox};
+use crate::store::servers::PartitionSet;
 use crate::store::{EntityStore, RowPage};
 
 /// Key of a row, and its new value or `None` to delete it.
@@ -158,6 +159,8 @@ impl OwnRows {
 
     /// Returns the ids and the bodies of the stored messages to the entity, from an id on. An undecodable one has no body.
     ///
+    /// The page includes the messages that are still on their way from other servers, so the read needs [all](Self::has_all_servers).
+    ///
     /// # Errors
     ///
     /// As [`prefetch`](Self::prefetch).
@@ -172,14 +175,27 @@ impl OwnRows {
             body: Bytes,
         }
 
+        let store = self.store()?;
         let prefix = rows::inbox(of);
-        let mut page =
-            self.store()?.range([&prefix, from].concat(), rows::end_of(&prefix), max).await?;
+        let from = [&prefix, from].concat();
+
+        // A message may arrive between the two reads, so the outbox is read first.
+        let on_their_way = Box::pin(outbox::on_their_way(store, of, &from, max + 1)).await?;
+        let mut page = store.range(from, rows::end_of(&prefix), max).await?;
+        page.merge(on_their_way, max);
+
         for (key, value) in &mut page.rows {
             key.drain(..prefix.len());
             *value = wire::decode::<StoredMessageBody>(value).unwrap_or_default().body;
         }
         Ok(page)
+    }
+
+    /// Returns false while one of several servers of the store is down.
+    #[must_use]
+    pub fn has_all_servers(&self) -> bool {
+        let servers = self.store.as_ref().and_then(|store| store.servers());
+        servers.is_none_or(|servers| servers.working() == PartitionSet::ALL)
     }
 
     /// Writes a row, or deletes it.

@@ -4,30 +4,53 @@ use crate::address::shard_number_of;
 use crate::limits::SHARDS;
 use crate::rows::end_of;
 
+/// Tables whose rows all belong to partitions.
+const PARTITIONED_TABLES: [&str; 7] =
+    ["due/", "forwarded/", "inbox/", "label/", "outbox/", "reply/", "state/"];
+
 /// Part of a store that has all rows of some entities, and the fences of their shards.
 ///
-/// The number of a partition is that of those shards. A message belongs to its receiver.
+/// The number of a partition is that of those shards. A message belongs to its receiver, once it has left the outbox of its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StorePartition(u8);
 
 impl StorePartition {
-    /// Partition of the rows and fences that belong to no entity.
+    /// Partition of the rows and fences that belong to no entity, unless a coordinator has them.
     const OF_OTHERS: Self = Self(0);
 
     /// Returns the partition of a row.
     #[must_use]
     pub fn of_row(key: &str) -> Self {
-        match Self::of_prefix(key) {
-            Some((partition, _)) => partition,
-            None => id_at_end(key).map_or(Self::OF_OTHERS, Self::of_id),
-        }
+        Self::of_spread_row(key).unwrap_or(Self::OF_OTHERS)
     }
 
     /// Returns the partition of a fence.
     #[must_use]
     pub fn of_fence(name: &str) -> Self {
-        let shard = name.split_once('/').and_then(|(_kind, number)| Self::parse(number));
-        shard.unwrap_or(Self::OF_OTHERS)
+        Self::of_spread_fence(name).unwrap_or(Self::OF_OTHERS)
+    }
+
+    /// Returns the partition of a row in a store with several servers; `None` if the coordinator has the row.
+    #[must_use]
+    pub fn of_spread_row(key: &str) -> Option<Self> {
+        if let Some((partition, _)) = Self::of_prefix(key) {
+            return Some(partition);
+        }
+        let is_partitioned = || PARTITIONED_TABLES.iter().any(|table| key.starts_with(table));
+        id_at_end(key).map(Self::of_id).or_else(|| is_partitioned().then_some(Self::OF_OTHERS))
+    }
+
+    /// Returns the partition of a fence in a store with several servers; `None` if the coordinator has the fence.
+    #[must_use]
+    pub fn of_spread_fence(name: &str) -> Option<Self> {
+        name.split_once('/').and_then(|(_kind, number)| Self::parse(number))
+    }
+
+    /// Returns false if the coordinator of a store with several servers cannot have a row from `from` on and before `to`.
+    #[must_use]
+    pub fn reaches_coordinator(from: &str, to: &str) -> bool {
+        let has_range = |table: &&str| from.starts_with(table) && to <= end_of(table).as_str();
+        !PARTITIONED_TABLES.iter().any(has_range)
     }
 
     /// Returns the partition of the rows from `from` on and before `to`, if they cannot be in any other one.
@@ -55,7 +78,11 @@ impl StorePartition {
                 let (_projection, rest) = rest.split_once('/')?;
                 Self::of_leading_id(rest)?
             }
-            ("due" | "inbox", Some((number, rest))) => (Self::parse(number)?, rest),
+            ("due" | "inbox" | "forwarded", Some((number, rest))) => (Self::parse(number)?, rest),
+            ("outbox", Some((_kind, rest))) => {
+                let (number, rest) = rest.split_once('/')?;
+                (Self::parse(number)?, rest)
+            }
             _ => return None,
         };
         Some((partition, key.strip_suffix(rest)?))
@@ -131,6 +158,20 @@ mod tests {
             .map(|key| StorePartition::of_row(key).number());
         assert_eq!(numbers, [27, 99, 0, 0]);
         assert_eq!(StorePartition::of_fence("cart/projection/007").number(), 0);
+    }
+
+    #[test]
+    fn coordinator_has_only_rows_that_belong_to_no_entity() {
+        let projection = ProjectionKeys::new("cart", "sales");
+        for key in ["cluster", &projection.progress, &projection.positions] {
+            assert_eq!(StorePartition::of_spread_row(key), None, "{key}");
+            assert!(StorePartition::reaches_coordinator(key, &end_of(key)), "{key}");
+        }
+        assert_eq!(StorePartition::of_spread_fence(&projection.fence), None);
+
+        assert!(StorePartition::of_spread_row("state/cart/").is_some());
+        assert!(!StorePartition::reaches_coordinator("state/", "state0"));
+        assert!(StorePartition::reaches_coordinator("inbox/", "state0"));
     }
 
     #[test]

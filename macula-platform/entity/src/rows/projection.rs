@@ -19,6 +19,7 @@ use crate::rows;
 use crate::store::EntityStore;
 use crate::store::ownership::OwningCluster;
 use crate::store::scan::RowScan;
+use crate::store::servers::PartitionSet;
 
 /// Prefix of the positions and of the progress of all projections.
 pub(crate) const POSITIONS: &str = "projected/";
@@ -179,7 +180,8 @@ pub(crate) async fn reservations(
     let prefix = format!("{POSITIONS}{kind}/");
     let mut reservations = BTreeMap::new();
 
-    let mut scan = RowScan::of_prefix(store, &prefix).page_rows(1);
+    // A reservation belongs to no partition.
+    let mut scan = RowScan::of_prefix(store, &prefix).page_rows(1).within(PartitionSet::EMPTY);
     for _ in 0..NAME_READS_MAX {
         let page = scan.next_page().await?.unwrap_or_default();
         let Some((key, row)) = page.rows.first() else { break };

@@ -15,6 +15,7 @@ use super::record::{ENTRY_OVERHEAD, EXPIRED_LEN_MAX, EntityRecord};
 use crate::address::EntityAddress;
 use crate::error::EntityStoreError;
 use crate::limits::millis;
+use crate::rows::outbox::{self, OUTBOX};
 use crate::rows::{self, journal};
 use crate::store::EntityStore;
 use crate::store::scan::RowScan;
@@ -104,7 +105,7 @@ pub(crate) fn signed(len: usize) -> i64 {
     i64::try_from(len).unwrap_or(i64::MAX)
 }
 
-/// Reads the usage of a tenant in some kinds.
+/// Reads the usage of a tenant in some kinds. A server that is down is left out, so that the tenant can use the others.
 pub(crate) async fn measure(
     store: &dyn EntityStore,
     kinds: Vec<Arc<str>>,
@@ -112,6 +113,15 @@ pub(crate) async fn measure(
 ) -> Result<TenantMeasurement, EntityStoreError> {
     let now_ms = millis(TokioClock.since_epoch());
     let mut found = TenantMeasurement::default();
+    let scan = |prefix: &str| RowScan::of_prefix(store, prefix).available();
+
+    if store.servers().is_some() {
+        let add_message = |key: &str, value: &Bytes| {
+            let usage = outbox::inbox_key(key).and_then(|key| of_message_row(tenant, key, value));
+            found.data_len += usage.unwrap_or(0);
+        };
+        scan(OUTBOX).for_each(add_message).await?;
+    }
 
     for kind in kinds {
         for table in [rows::states(&kind), rows::kind_replies(&kind)] {
@@ -119,13 +129,13 @@ pub(crate) async fn measure(
                 let name = key.strip_prefix(&table).unwrap_or(key);
                 found.add_record(&kind, name, value, now_ms);
             };
-            RowScan::of_prefix(store, &format!("{table}{tenant}/")).for_each(add_record).await?;
+            scan(&format!("{table}{tenant}/")).for_each(add_record).await?;
         }
 
         let add_message = |key: &str, value: &Bytes| {
             found.data_len += of_message_row(tenant, key, value).unwrap_or(0);
         };
-        RowScan::of_prefix(store, &rows::kind_inboxes(&kind)).for_each(add_message).await?;
+        scan(&rows::kind_inboxes(&kind)).for_each(add_message).await?;
 
         // A journal lasts only moments, and its host counts its writes meanwhile.
         let add_row = |key: &str, value: &Bytes| {
@@ -133,9 +143,7 @@ pub(crate) async fn measure(
                 found.data_len += key.len() + value.len();
             }
         };
-        RowScan::of_prefix(store, &format!("{}{tenant}/", rows::kind_own_rows(&kind)))
-            .for_each(add_row)
-            .await?;
+        scan(&format!("{}{tenant}/", rows::kind_own_rows(&kind))).for_each(add_row).await?;
     }
     Ok(found)
 }

@@ -33,10 +33,13 @@ pub enum HostObstacle {
 pub(crate) enum HostOperation {
     Lease,
     Check,
+    /// The contact to each of several servers of the store.
+    Servers,
     Placement,
     Acquire,
     Commit,
     Read,
+    Forward,
 }
 
 impl HostOperation {
@@ -46,10 +49,12 @@ impl HostOperation {
             Self::Check => {
                 "this node takes no shards of entities, because it cannot use their store"
             }
+            Self::Servers => "a part of the entity store is down",
             Self::Placement => "this node cannot change the placement of entities",
             Self::Acquire => "this node cannot open its shards of entities",
             Self::Commit => "this node cannot commit entities",
             Self::Read => "this node cannot read entities",
+            Self::Forward => "this node cannot forward messages between the servers of the store",
         }
     }
 }

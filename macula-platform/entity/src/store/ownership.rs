@@ -18,11 +18,16 @@ use macula_platform_store::kv::limits::ROW_STORE;
 use macula_platform_store::kv::{Kv, StoreClientInternals as _};
 use serde::{Deserialize, Serialize};
 
-use super::{EntityStore, RowPage, StoreCommit, StoreFuture};
+use super::servers::{PartitionSet, StoreServers};
+use super::{EntityStore, RowPage, RowRange, StoreCommit, StoreFuture};
 use crate::error::{EntityStoreError, Error};
 
 /// Key of the row with the owner, and name of its fence. A copy leaves the row out.
 pub const OWNER_KEY: &str = "cluster";
+
+/// Beginning of the fences for the forwarding of messages. Forwarding is right whichever cluster does it, so their epochs need no
+/// read of the owner, and no coordinator.
+pub(crate) const LINK_FENCE_PREFIX: &str = "outbox:";
 
 /// Maximum number of attempts to write the row while other hosts write it.
 const ATTEMPTS_MAX: usize = 8;
@@ -181,6 +186,10 @@ impl EntityStore for OwnedStore {
 
     /// An adoption writes the owner, and then renews all fences. So it ends each epoch that has passed this check.
     fn acquire(&self, fences: Vec<String>) -> StoreFuture<'_, u64> {
+        if fences.iter().all(|fence| fence.starts_with(LINK_FENCE_PREFIX)) {
+            return self.store.acquire(fences);
+        }
+
         Box::pin(async move {
             let epoch = self.store.acquire(fences).await?;
             match OwningCluster::read(&*self.store).await? {
@@ -207,6 +216,14 @@ impl EntityStore for OwnedStore {
 
     fn range_rev(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
         self.store.range_rev(from, to, max)
+    }
+
+    fn range_within(&self, partitions: PartitionSet, range: RowRange) -> StoreFuture<'_, RowPage> {
+        self.store.range_within(partitions, range)
+    }
+
+    fn servers(&self) -> Option<Arc<StoreServers>> {
+        self.store.servers()
     }
 
     fn takes_wide_commits(&self) -> bool {

@@ -6,7 +6,8 @@ use bytes::Bytes;
 use macula_core::clock::{Clock as _, TokioClock};
 use tokio::time::sleep;
 
-use super::{EntityStore, RowPage, keys};
+use super::servers::PartitionSet;
+use super::{EntityStore, RowPage, RowRange, StoreFuture, keys};
 use crate::error::EntityStoreError;
 use crate::limits::PAGE_ROWS;
 
@@ -31,6 +32,15 @@ enum ScanPace {
     Half,
 }
 
+/// Partitions that a scan reads, in a store with several servers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ScanScope {
+    All,
+    Only(PartitionSet),
+    /// Those whose servers work. These are the partitions that all pages so far have covered.
+    Available(PartitionSet),
+}
+
 /// Reader of a range of rows. Each page is read at its own moment, so a scan is no snapshot.
 #[derive(Debug)]
 #[must_use]
@@ -44,6 +54,7 @@ pub(crate) struct RowScan<'a, S: ?Sized = dyn EntityStore + 'a> {
     page_rows: usize,
     order: ScanOrder,
     pace: ScanPace,
+    scope: ScanScope,
     last_read_at: Option<Instant>,
 }
 
@@ -58,6 +69,7 @@ impl<'a, S: EntityStore + ?Sized> RowScan<'a, S> {
             page_rows: PAGE_ROWS,
             order: ScanOrder::Ascending,
             pace: ScanPace::Full,
+            scope: ScanScope::All,
             last_read_at: None,
         }
     }
@@ -90,6 +102,23 @@ impl<'a, S: EntityStore + ?Sized> RowScan<'a, S> {
         self
     }
 
+    /// Leaves out the rows of the partitions outside of a set, if the store has several servers.
+    pub(crate) const fn within(mut self, partitions: PartitionSet) -> Self {
+        self.scope = ScanScope::Only(partitions);
+        self
+    }
+
+    /// Leaves out the rows of servers that are down, as long as another one works.
+    pub(crate) const fn available(mut self) -> Self {
+        self.scope = ScanScope::Available(PartitionSet::ALL);
+        self
+    }
+
+    /// Returns true if the scan has left out a server because that was down.
+    pub(crate) fn is_partial(&self) -> bool {
+        matches!(self.scope, ScanScope::Available(covered) if covered != PartitionSet::ALL)
+    }
+
     /// Reads the next page, which has at least one row; `None` at the end. After an error, the next call reads the same page.
     pub(crate) async fn next_page(&mut self) -> Result<Option<RowPage>, EntityStoreError> {
         if !self.has_more || self.from >= self.to {
@@ -99,11 +128,10 @@ impl<'a, S: EntityStore + ?Sized> RowScan<'a, S> {
             self.pause().await;
         }
 
-        let from = self.from.clone();
-        let to = self.to.clone();
-        let page = match self.order {
-            ScanOrder::Ascending => self.store.range(from, to, self.page_rows).await?,
-            ScanOrder::Descending => self.store.range_rev(from, to, self.page_rows).await?,
+        let page = match self.scope {
+            ScanScope::All => self.read(PartitionSet::ALL).await?,
+            ScanScope::Only(partitions) => self.read(partitions).await?,
+            ScanScope::Available(covered) => self.read_available(covered).await?,
         };
         let Some((last, _)) = page.rows.last() else {
             self.has_more = false;
@@ -147,6 +175,37 @@ impl<'a, S: EntityStore + ?Sized> RowScan<'a, S> {
             }
         }
         Ok(())
+    }
+
+    fn read(&self, partitions: PartitionSet) -> StoreFuture<'a, RowPage> {
+        let range = RowRange {
+            from: self.from.clone(),
+            to: self.to.clone(),
+            rows_max: self.page_rows,
+            is_descending: self.order == ScanOrder::Descending,
+        };
+        self.store.range_within(partitions, range)
+    }
+
+    /// Reads a page from the servers that work. A read that finds one of them down is repeated without it.
+    async fn read_available(&mut self, covered: PartitionSet) -> Result<RowPage, EntityStoreError> {
+        let store = self.store;
+        let working = |among: PartitionSet| {
+            let found = store.servers().map_or(among, |it| it.working().intersection(among));
+            // An empty page from no server at all would be no result.
+            if found == PartitionSet::EMPTY { among } else { found }
+        };
+
+        let mut partitions = working(covered);
+        loop {
+            let result = self.read(partitions).await;
+            let fewer = if result.is_ok() { partitions } else { working(partitions) };
+            if fewer == partitions {
+                self.scope = ScanScope::Available(partitions);
+                return result;
+            }
+            partitions = fewer;
+        }
     }
 
     async fn pause(&mut self) {

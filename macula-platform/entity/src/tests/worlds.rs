@@ -138,7 +138,8 @@ impl EntityStorm {
             config,
             options,
             is_embedded: seed.is_multiple_of(2),
-            is_partitioned: seed % 4 == 3,
+            is_partitioned: seed % 8 == 3,
+            workers: if seed % 4 == 1 { 3 } else { 0 },
             bug,
             ..ClusterSetup::default()
         };
@@ -448,4 +449,24 @@ fn entity_worlds_detect_message_that_is_never_found() {
 #[test]
 fn entity_worlds_detect_effect_of_uncommitted_state() {
     finds(EntityDefect::RunsBeforeCommit);
+}
+
+#[needs(slow_tier)]
+#[test]
+fn entity_worlds_detect_message_forwarded_twice() {
+    finds_with_several_servers(EntityDefect::ForgetsReceipts);
+}
+
+#[needs(slow_tier)]
+#[test]
+fn entity_worlds_detect_message_lost_between_servers() {
+    finds_with_several_servers(EntityDefect::DeletesBeforeDelivery);
+}
+
+/// Checks that one of the first worlds with several servers shows a bug, and passes without it.
+fn finds_with_several_servers(bug: EntityDefect) {
+    let shows_bug = |seed: &u64| world(*seed, StormFaults::Random, Some(bug)).is_err();
+    let found = (1..240).step_by(4).find(shows_bug).expect("the bug is not found");
+    println!("{bug:?}: seed {found}");
+    world(found, StormFaults::Random, None).unwrap();
 }

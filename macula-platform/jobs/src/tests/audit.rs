@@ -35,7 +35,8 @@ impl Snapshot {
     pub(super) fn new(all: BTreeMap<String, Bytes>) -> Self {
         let mut snapshot = Self::default();
         for (key, value) in all {
-            snapshot.messages += usize::from(key.starts_with("inbox/"));
+            snapshot.messages +=
+                usize::from(key.starts_with("inbox/") || key.starts_with("outbox/"));
             if key == RECORD {
                 snapshot.record = decode(&key, &value).unwrap();
             } else if let Some(key) = key.strip_prefix(OWN_ROWS) {

@@ -209,6 +209,7 @@ impl JobStorm {
             seed,
             is_embedded,
             has_one_voter: !has_three_voters,
+            workers: if seed % 4 == 1 { 3 } else { 0 },
             ..Default::default()
         };
         (setup.config.moves_max, setup.options.idle) =

@@ -36,6 +36,8 @@ pub(super) enum Work {
     Read,
     Write,
     WriteAndRemind,
+    /// Also sends a write to the entity with this number.
+    WriteAndTell(usize),
 }
 
 impl<const IS_HOT: bool> Request<BenchCounter<IS_HOT>> for Work {
@@ -53,6 +55,9 @@ impl<const IS_HOT: bool> Request<BenchCounter<IS_HOT>> for Work {
         }
         if self == Self::WriteAndRemind {
             cx.remind("tomorrow", Duration::from_secs(86_400), &Self::Write)?;
+        }
+        if let Self::WriteAndTell(receiver) = self {
+            cx.tell(receiver.to_string(), &Self::Write)?;
         }
         Ok(counter.writes)
     }

@@ -37,7 +37,7 @@ struct VoterProcess {
     /// True for the voter that bootstraps the cluster.
     founds: bool,
     /// Further arguments of `macula run`.
-    flags: &'static [&'static str],
+    flags: Vec<String>,
     process: Option<Child>,
 }
 
@@ -48,11 +48,7 @@ pub(crate) struct KvTestbed {
 }
 
 impl VoterProcess {
-    fn new(
-        scratch: &ScratchDir,
-        number: usize,
-        flags: &'static [&'static str],
-    ) -> anyhow::Result<Self> {
+    fn new(scratch: &ScratchDir, number: usize, flags: &[&str]) -> anyhow::Result<Self> {
         let address = free_address()?;
         let folder = scratch.at(&format!("voter-{number}"));
         let first = scratch.at("voter-0");
@@ -65,13 +61,14 @@ impl VoterProcess {
 
         let node = init(&folder, &arguments)?;
         let configuration = folder.join("macula.toml");
+        let flags = flags.iter().copied().map(str::to_owned).collect();
         Ok(Self { node, configuration, address, founds, flags, process: None })
     }
 
     fn start(&mut self, seeds: &str) -> anyhow::Result<()> {
         let role = if self.founds { "founder" } else { "voter" };
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg("run").arg("--config").arg(&self.configuration).args(self.flags);
+        command.arg("run").arg("--config").arg(&self.configuration).args(&self.flags);
         let sets = [
             format!("mesh.seeds={seeds}"),
             format!("consensus.role={role}"),
@@ -128,10 +125,7 @@ fn init(folder: &Path, arguments: &[&str]) -> anyhow::Result<NodeId> {
 
 impl KvTestbed {
     /// Starts the nodes, and waits until all voters are members and have caught up.
-    pub(crate) async fn start(
-        scratch: &ScratchDir,
-        flags: &'static [&'static str],
-    ) -> anyhow::Result<Self> {
+    pub(crate) async fn start(scratch: &ScratchDir, flags: &[&str]) -> anyhow::Result<Self> {
         let voters: anyhow::Result<Vec<VoterProcess>> =
             (0..VOTERS).map(|number| VoterProcess::new(scratch, number, flags)).collect();
         let mut voters = voters?;

@@ -48,7 +48,7 @@ impl ScratchDir {
         Ok(Self { folder, kind, device })
     }
 
-    pub(super) fn at(&self, name: &str) -> PathBuf {
+    pub(crate) fn at(&self, name: &str) -> PathBuf {
         self.folder.join(name)
     }
 

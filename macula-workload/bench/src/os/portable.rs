@@ -19,6 +19,10 @@ pub(crate) fn written_bytes_of(process: u32) -> anyhow::Result<u64> {
     inspect(process, |found| found.disk_usage().total_written_bytes)
 }
 
+pub(crate) fn cpu_time_with_children_of(_process: u32) -> anyhow::Result<Duration> {
+    anyhow::bail!("the CPU time of a database can be measured only on Linux")
+}
+
 pub(crate) fn loopback_bytes() -> anyhow::Result<u64> {
     anyhow::bail!("the traffic on the loopback interface can be measured only on Linux")
 }

@@ -28,6 +28,24 @@ pub(crate) fn cpu_time_of(process: u32) -> anyhow::Result<Duration> {
     Ok(time)
 }
 
+/// Returns the CPU time of a process with one thread and of its children, also of those that have ended, in steps of 10 ms for each.
+pub(crate) fn cpu_time_with_children_of(process: u32) -> anyhow::Result<Duration> {
+    let path = format!("/proc/{process}/task/{process}/children");
+    let children = std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?;
+
+    let mut ticks = 0;
+    for id in children.split_whitespace().chain([process.to_string().as_str()]) {
+        // A child may have ended meanwhile. Its parent comes last, and has that time then.
+        let Ok(stat) = std::fs::read_to_string(format!("/proc/{id}/stat")) else { continue };
+        let (_name, fields) = stat.rsplit_once(')').context("unexpected format of a `stat`")?;
+        // These are `utime`, `stime`, `cutime` and `cstime`.
+        for field in fields.split_whitespace().skip(11).take(4) {
+            ticks += field.parse::<u64>()?;
+        }
+    }
+    Ok(Duration::from_micros(ticks * 1_000_000 / rustix::param::clock_ticks_per_second()))
+}
+
 /// Returns the number of bytes that the loopback interface has carried.
 pub(crate) fn loopback_bytes() -> anyhow::Result<u64> {
     let table = std::fs::read_to_string("/proc/net/dev").context("cannot read /proc/net/dev")?;

@@ -55,6 +55,15 @@ impl CitusCluster {
         Ok(())
     }
 
+    /// Creates the tables as release 0.4.0 does.
+    ///
+    /// # Errors
+    ///
+    /// If they exist.
+    pub fn create_earlier_tables(&self) -> io::Result<()> {
+        self.coordinator.sql(include_str!("earlier_tables.sql")).map(drop)
+    }
+
     /// Gives all workers the same number of Citus's shards.
     ///
     /// # Errors

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use macula_platform_entity::RowRange;
+
 /// Maximum number of keys beyond those of its page that are kept for a range.
 pub(super) const KEYS_MAX: usize = 1_024;
 
@@ -18,6 +20,19 @@ const KEY_OVERHEAD: usize = 32;
 pub(crate) enum KeyOrder {
     Ascending,
     Descending,
+}
+
+impl KeyOrder {
+    pub(crate) const fn of(range: &RowRange) -> Self {
+        if range.is_descending { Self::Descending } else { Self::Ascending }
+    }
+
+    pub(crate) const fn sql(self) -> &'static str {
+        match self {
+            Self::Ascending => "ASC",
+            Self::Descending => "DESC",
+        }
+    }
 }
 
 /// Range of keys, and the order in which it is read.

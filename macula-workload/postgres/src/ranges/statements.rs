@@ -24,6 +24,17 @@ const EARLIER: &str = "
     WHERE extract(epoch FROM pg_postmaster_start_time())::text = $7[2] AND extract(epoch FROM backend_start) < $7[3]::numeric
         AND txid_snapshot_xmax(txid_current_snapshot()) - txid_snapshot_xmax($7[1]::txid_snapshot) BETWEEN 0 AND $8";
 
+/// Returns the statement that makes a page of some ordered rows. `len_max` is the maximum length of the values.
+pub(crate) fn page_statement(rows: &str, order: &str, len_max: &str) -> String {
+    format!(
+        "SELECT key, value, count FROM (
+            SELECT key, value, count(*) OVER () AS count,
+                sum(length(value)) OVER (ORDER BY key {order}) - length(value) AS before
+            FROM ({rows}) AS page) AS sums
+        WHERE before < {len_max} ORDER BY sums.key {order}"
+    )
+}
+
 pub(super) struct RangeStatements {
     /// Returns the page.
     pub(super) plain: String,
@@ -42,14 +53,14 @@ impl RangeStatements {
     pub(super) fn of(order: KeyOrder) -> &'static Self {
         static ASCENDING: LazyLock<RangeStatements> = LazyLock::new(|| {
             RangeStatements::new(
-                "ASC",
+                KeyOrder::Ascending.sql(),
                 "key || '' >= $1 AND key || '' < $5",
                 "key >= $5 AND key < $2",
             )
         });
         static DESCENDING: LazyLock<RangeStatements> = LazyLock::new(|| {
             RangeStatements::new(
-                "DESC",
+                KeyOrder::Descending.sql(),
                 "key || '' >= $5 AND key || '' < $2",
                 "key >= $1 AND key < $5",
             )
@@ -62,15 +73,7 @@ impl RangeStatements {
 
     /// Only the index of insertions has the expression in `known`, so the planner cannot choose the primary key for that part.
     fn new(order: &str, known: &str, unknown: &str) -> Self {
-        let page_of = |rows: &str| {
-            format!(
-                "SELECT key, value, count FROM (
-                    SELECT key, value, count(*) OVER () AS count,
-                        sum(length(value)) OVER (ORDER BY key {order}) - length(value) AS before
-                    FROM ({rows}) AS page) AS sums
-                WHERE before < $4 ORDER BY sums.key {order}"
-            )
-        };
+        let page_of = |rows: &str| page_statement(rows, order, "$4");
         let scan = |keys: &str| {
             format!(
                 "SELECT key, value FROM macula_entity_rows WHERE {keys} ORDER BY key {order} LIMIT $3"

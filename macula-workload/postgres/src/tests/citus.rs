@@ -1,5 +1,6 @@
-//! Distributed tables: their creation, commits that span workers, and the checks of workers.
+//! Tables on Citus: commits that go straight to a worker or are relayed, moves, and servers that fail.
 
+use bytes::Bytes;
 use macula_platform_entity::{
     EntityStore as _, EntityStoreError, SharedEntityStore as _, StoreCommit,
 };
@@ -9,14 +10,14 @@ use super::fixture::{TestFolder, assert_contains, findings, put, until_ok, until
 use crate::PostgresStore;
 use crate::harness::{CitusCluster, PostgresPooler, PostgresServer};
 
-async fn open(folder: &TestFolder, cluster: &CitusCluster) -> PostgresStore {
+pub(super) async fn open(folder: &TestFolder, cluster: &CitusCluster) -> PostgresStore {
     let store = folder.open(&url_of(&[cluster.coordinator.port()]));
     until_ok(async || store.id().await).await;
     store
 }
 
 /// Returns the number of a partition that a worker has, as keys write it.
-fn partition_at(cluster: &CitusCluster, worker: &PostgresServer) -> String {
+pub(super) fn partition_at(cluster: &CitusCluster, worker: &PostgresServer) -> String {
     let first = format!(
         "SELECT to_char(min(part), 'FM000') FROM generate_series(0, 127) AS part JOIN pg_dist_shard_placement
         ON shardid = get_shard_id_for_distribution_column('macula_entity_rows', part) WHERE nodeport = {}",
@@ -25,142 +26,262 @@ fn partition_at(cluster: &CitusCluster, worker: &PostgresServer) -> String {
     cluster.coordinator.sql(&first).unwrap()
 }
 
-/// Commit of a host on the first worker, with a message for the second one.
-struct SpanningCommit {
-    fence: String,
-    own_key: String,
-    message_key: String,
+/// Row and fence in one partition.
+#[derive(Clone)]
+pub(super) struct FencedRow {
+    partition: String,
+    epoch: u64,
 }
 
-impl SpanningCommit {
-    fn new(cluster: &CitusCluster) -> Self {
-        let sender = partition_at(cluster, &cluster.workers[0]);
-        let receiver = partition_at(cluster, &cluster.workers[1]);
-        Self {
-            fence: format!("cart/{sender}"),
-            own_key: format!("due/cart/{sender}/1"),
-            message_key: format!("inbox/cart/{receiver}/1"),
-        }
+impl FencedRow {
+    pub(super) async fn acquire(store: &PostgresStore, partition: String) -> Self {
+        let epoch = store.acquire(vec![format!("cart/{partition}")]).await.unwrap();
+        Self { partition, epoch }
     }
 
-    async fn acquire(&self, store: &PostgresStore) -> Result<u64, EntityStoreError> {
-        store.acquire(vec![self.fence.clone()]).await
+    fn key(&self) -> String {
+        format!("due/cart/{}/1", self.partition)
     }
 
-    fn with_epoch(&self, epoch: u64) -> StoreCommit {
-        let writes = [&self.own_key, &self.message_key].map(|key| (key.clone(), Some("x".into())));
+    fn commit(&self, text: &str) -> StoreCommit {
         StoreCommit {
-            fences: vec![(self.fence.clone(), epoch)],
-            writes: writes.into(),
+            fences: vec![(format!("cart/{}", self.partition), self.epoch)],
+            writes: vec![(self.key(), Some(text.to_owned().into()))],
             is_deletion: false,
         }
     }
 
-    async fn visible(&self, store: &PostgresStore) -> Vec<bool> {
-        let keys = vec![self.own_key.clone(), self.message_key.clone()];
-        let values = until_ok(async || store.get_many(keys.clone()).await).await;
-        values.iter().map(Option::is_some).collect()
+    pub(super) async fn write(
+        &self,
+        store: &PostgresStore,
+        text: &str,
+    ) -> Result<(), EntityStoreError> {
+        store.commit(self.commit(text)).await
     }
+
+    pub(super) async fn read(
+        &self,
+        store: &PostgresStore,
+    ) -> Result<Option<Bytes>, EntityStoreError> {
+        store.get(self.key()).await
+    }
+
+    /// Moves the shard tables of the row from one worker to another.
+    fn relocate(&self, cluster: &CitusCluster, from: usize, to: usize) {
+        let [from, to] = [from, to].map(|index| cluster.workers[index].port());
+        let shard = format!(
+            "get_shard_id_for_distribution_column('macula_entity_rows', {})",
+            self.partition
+        );
+        let sql = format!(
+            "SELECT citus_move_shard_placement({shard}, '127.0.0.1', {from}, '127.0.0.1', {to})"
+        );
+        cluster.coordinator.sql(&sql).unwrap();
+    }
+}
+
+/// Returns a row on each of two workers.
+pub(super) async fn rows_at_workers(
+    store: &PostgresStore,
+    cluster: &CitusCluster,
+) -> [FencedRow; 2] {
+    [
+        FencedRow::acquire(store, partition_at(cluster, &cluster.workers[0])).await,
+        FencedRow::acquire(store, partition_at(cluster, &cluster.workers[1])).await,
+    ]
+}
+
+#[needs(citus)]
+#[tokio::test]
+async fn citus_worker_serves_without_any_other_server() {
+    let cluster = CitusCluster::start(2).unwrap();
+    let folder = TestFolder::new();
+    let store = open(&folder, &cluster).await;
+    let [own, other] = rows_at_workers(&store, &cluster).await;
+
+    let mut spanning = own.commit("x");
+    spanning.writes.extend(other.commit("x").writes);
+    assert_eq!(store.commit(spanning).await, Err(EntityStoreError::Moved));
+
+    cluster.workers[1].crash().unwrap();
+    let dead = format!("the worker 127.0.0.1:{} fails", cluster.workers[1].port());
+    assert_contains(other.write(&store, "x").await.unwrap_err(), &dead);
+    assert_contains(findings(&store).await, &dead);
+    let restarted = open(&folder, &cluster).await;
+
+    cluster.coordinator.crash().unwrap();
+    assert_contains(store.id().await.unwrap_err(), "the coordinator fails");
+    let later = FencedRow::acquire(&restarted, own.partition.clone()).await;
+    later.write(&restarted, "later").await.unwrap();
+    assert_eq!(own.write(&store, "fenced").await, Err(EntityStoreError::Fenced));
+    assert_eq!(own.read(&store).await, Ok(Some("later".into())));
+
+    let servers = store.servers().unwrap();
+    let failures: Vec<_> = servers.workers.iter().map(|it| it.failure.is_some()).collect();
+    assert_eq!((failures, servers.coordinator_failure.is_some()), (vec![false, true], true));
+
+    cluster.workers[1].resume().unwrap();
+    until_ok(async || other.write(&store, "back").await).await;
+}
+
+#[needs(citus)]
+#[tokio::test]
+async fn citus_statement_for_a_former_place_goes_to_the_new_one() {
+    let cluster = CitusCluster::start(2).unwrap();
+    // The former place then keeps its copy of the rows.
+    cluster.coordinator.set("citus.defer_shard_delete_interval", "-1").unwrap();
+    let folder = TestFolder::new();
+    let mut stores = Vec::new();
+    for _ in 0..5 {
+        stores.push(open(&folder, &cluster).await);
+    }
+    let [writer, reader, scanner, taker, late] = stores.as_slice() else { panic!("{stores:?}") };
+    let [row, _] = rows_at_workers(writer, &cluster).await;
+
+    row.relocate(&cluster, 0, 1);
+    row.write(writer, "moved").await.unwrap();
+    let stored = "SELECT convert_from(value, 'UTF8') FROM macula_entity_rows";
+    assert_eq!(cluster.coordinator.sql(stored).unwrap(), "moved");
+    assert_eq!(row.read(reader).await, Ok(Some("moved".into())));
+    let page = scanner.range("due/".to_owned(), "due0".to_owned(), 5).await.unwrap();
+    assert_eq!(page.rows, [(row.key(), "moved".into())]);
+
+    FencedRow::acquire(taker, row.partition.clone()).await;
+    assert_eq!(row.write(writer, "fenced").await, Err(EntityStoreError::Fenced));
+
+    cluster.coordinator.sql("CALL citus_cleanup_orphaned_resources()").unwrap();
+    assert_eq!(row.read(late).await, Ok(Some("moved".into())));
 }
 
 #[needs(citus)]
 #[tokio::test(flavor = "multi_thread")]
-async fn citus_gives_no_epoch_while_a_decided_commit_is_invisible_on_a_worker() {
+async fn citus_move_loses_no_commit_that_runs_beside_it() {
     let cluster = CitusCluster::start(2).unwrap();
     let folder = TestFolder::new();
-    let [sender, receiver] = cluster.workers.as_slice() else { panic!("{cluster:?}") };
     let store = std::sync::Arc::new(open(&folder, &cluster).await);
-    let spanning = SpanningCommit::new(&cluster);
-    let epoch = spanning.acquire(&store).await.unwrap();
+    let [row, _] = rows_at_workers(&store, &cluster).await;
 
-    // The sender decides, and waits for a standby before it tells the receiver.
-    sender.set("citus.recover_2pc_interval", "-1").unwrap();
-    sender.set("synchronous_standby_names", "missing").unwrap();
-    until_says("missing", async || sender.sql("SHOW synchronous_standby_names")).await;
+    let (stop, is_stopped) = tokio::sync::watch::channel(false);
     let writer = std::sync::Arc::clone(&store);
-    let commit = spanning.with_epoch(epoch);
-    let committing = tokio::spawn(async move { writer.commit(commit).await });
-    until_says("SyncRep", async || sender.sql("SELECT wait_event FROM pg_stat_activity")).await;
-    receiver.crash().unwrap();
-    sender.set("synchronous_standby_names", "").unwrap();
-    assert_contains(committing.await.unwrap().unwrap_err(), "may not have the commit yet");
+    let mut commit = row.commit("");
+    let key = row.key();
+    let writes = tokio::spawn(async move {
+        let mut count = 0;
+        while !*is_stopped.borrow() {
+            commit.writes[0].0 = format!("{key}/{count}");
+            writer.commit(commit.clone()).await.unwrap();
+            count += 1;
+        }
+        count
+    });
 
-    let dead_worker = format!("127.0.0.1:{}", receiver.port());
-    assert_contains(spanning.acquire(&store).await.unwrap_err(), &dead_worker);
-    receiver.resume().unwrap();
-    assert_eq!(spanning.visible(&store).await, [true, false]);
-    assert_contains(
-        spanning.acquire(&store).await.unwrap_err(),
-        "has not finished the prepared transaction",
-    );
-
-    sender.set("citus.recover_2pc_interval", "1s").unwrap();
-    until_ok(async || spanning.acquire(&store).await).await;
-    assert_eq!(spanning.visible(&store).await, [true, true]);
+    for (from, to) in [(0, 1), (1, 0), (0, 1)] {
+        tokio::task::block_in_place(|| row.relocate(&cluster, from, to));
+    }
+    stop.send_replace(true);
+    let count: u32 = writes.await.unwrap();
+    assert!(count > 0);
+    let stored = cluster.coordinator.sql("SELECT count(*) FROM macula_entity_rows").unwrap();
+    assert_eq!(stored, count.to_string());
 }
 
 #[needs(citus)]
 #[tokio::test]
-async fn citus_writes_nothing_of_a_commit_that_one_worker_refuses() {
+async fn citus_relays_for_a_node_that_reaches_no_worker_and_logs_no_state() {
     let cluster = CitusCluster::start(2).unwrap();
     let folder = TestFolder::new();
-    let store = open(&folder, &cluster).await;
-    let spanning = SpanningCommit::new(&cluster);
-    let old = spanning.acquire(&store).await.unwrap();
-    let epoch = spanning.acquire(&store).await.unwrap();
-    assert_eq!(store.commit(spanning.with_epoch(old)).await, Err(EntityStoreError::Fenced));
+    let direct = open(&folder, &cluster).await;
+    let coordinator = &cluster.coordinator;
+    coordinator.sql("CREATE ROLE app LOGIN PASSWORD 'secret'").unwrap();
+    coordinator.sql("INSERT INTO pg_dist_authinfo VALUES (0, 'app', 'password=secret')").unwrap();
+    coordinator.sql(manual_block("GRANT SELECT")).unwrap();
+    for worker in &cluster.workers {
+        let rules = "host all app 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n";
+        worker.write("pg_hba.conf", rules).unwrap();
+        worker.sql("SELECT pg_reload_conf()").unwrap();
+    }
 
-    cluster.workers[1].crash().unwrap();
-    assert!(matches!(
-        store.commit(spanning.with_epoch(epoch)).await,
-        Err(EntityStoreError::Failed(_))
-    ));
-    // The other worker still takes writes.
-    put(&store, &(spanning.own_key.clone() + "0")).await.unwrap();
-    cluster.workers[1].resume().unwrap();
-    assert_eq!(spanning.visible(&store).await, [false, false]);
+    let store = folder.open(&url_of(&[coordinator.port()]).replace("macula@", "app@"));
+    until_ok(async || store.id().await).await;
+    until_says("go through the coordinator", async || findings(&store).await).await;
+    check_pages(&store).await;
+    let [row, other] = rows_at_workers(&store, &cluster).await;
+    row.relocate(&cluster, 0, 1);
+    row.write(&store, "relayed").await.unwrap();
+    assert_eq!(row.read(&direct).await, Ok(Some("relayed".into())));
 
-    store.renew().await.unwrap();
-    assert_eq!(store.commit(spanning.with_epoch(epoch)).await, Err(EntityStoreError::Fenced));
+    // A server logs each statement that fails.
+    let worker = &cluster.workers[1];
+    let refuse = "CREATE OR REPLACE FUNCTION macula_entity_guard(token text, server integer, shards bigint[], seen bigint,
+        is_write boolean) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN IF is_write THEN RAISE 'as planned'; END IF; RETURN true; END $$";
+    coordinator.sql(refuse).unwrap();
+    for store in [&store, &direct] {
+        assert_contains(other.write(store, "zzzz").await.unwrap_err(), "as planned");
+    }
+    assert_contains(worker.log(), "STATEMENT");
+    for log in [worker.log(), coordinator.log()] {
+        assert!(!log.contains("zzzz") && !log.contains("7a7a7a7a"), "{log}");
+    }
+}
+
+/// Returns the block of code in the manual's page that has a text.
+pub(super) fn manual_block(text: &str) -> &'static str {
+    let blocks = include_str!("../../../../docs/citus.md").split("```").skip(1).step_by(2);
+    let mut bodies = blocks.filter_map(|block| Some(block.split_once('\n')?.1));
+    bodies.find(|body| body.contains(text)).unwrap()
 }
 
 #[needs(citus)]
 #[tokio::test]
-async fn citus_commit_within_a_partition_uses_one_worker_and_one_phase() {
-    let cluster = CitusCluster::start(2).unwrap();
+async fn citus_worker_of_another_store_is_refused() {
+    let cluster = CitusCluster::start(1).unwrap();
     let folder = TestFolder::new();
+    open(&folder, &cluster).await;
+
+    cluster.coordinator.sql("UPDATE macula_entity_store SET token = 'other'").unwrap();
     let store = open(&folder, &cluster).await;
-    let spanning = SpanningCommit::new(&cluster);
-    let mut commit = spanning.with_epoch(spanning.acquire(&store).await.unwrap());
-    commit.writes.truncate(1);
+    assert_contains(put(&store, "state/cart/ada").await.unwrap_err(), "belongs to another store");
+}
 
-    // A prepared transaction, or any use of the second worker, would now fail.
-    cluster.workers[1].crash().unwrap();
-    cluster.workers[0].set("max_prepared_transactions", "1").unwrap();
-    // Otherwise the recovery would replay more prepared transactions than that.
-    cluster.workers[0].sql("CHECKPOINT").unwrap();
-    cluster.workers[0].crash().unwrap();
-    cluster.workers[0].resume().unwrap();
-    cluster.workers[0].sql("BEGIN; SELECT txid_current(); PREPARE TRANSACTION 'only'").unwrap();
-    until_ok(async || store.commit(commit.clone()).await).await;
+#[needs(citus)]
+#[tokio::test]
+async fn citus_renewal_fences_all_servers_also_a_coordinator_with_partitions() {
+    for workers in [0, 2] {
+        let cluster = CitusCluster::start(workers).unwrap();
+        let port = cluster.coordinator.port();
+        let takes_shards = format!("SELECT citus_set_node_property('127.0.0.1', {port}, 'shouldhaveshards', true)");
+        cluster.coordinator.sql(&takes_shards).unwrap();
+        let folder = TestFolder::new();
+        let store = open(&folder, &cluster).await;
+        let id = store.id().await.unwrap();
 
-    let prefix = spanning.own_key.trim_end_matches('1');
-    let page = store.range_rev(prefix.to_owned(), format!("{prefix}9"), 5).await.unwrap();
-    assert_eq!(page.rows, [(spanning.own_key.clone(), "x".into())]);
+        let mut commits = Vec::new();
+        for fence in ["cart/000", "cart/001", "cart/002", "cart/003", "cluster"].map(str::to_owned)
+        {
+            let epoch = store.acquire(vec![fence.clone()]).await.unwrap();
+            let commit = StoreCommit { fences: vec![(fence, epoch)], ..StoreCommit::default() };
+            store.commit(commit.clone()).await.unwrap();
+            commits.push(commit);
+        }
+
+        assert_ne!(store.renew().await.unwrap(), id);
+        for commit in commits {
+            assert_eq!(store.commit(commit).await, Err(EntityStoreError::Fenced));
+        }
+    }
 }
 
 #[needs(citus)]
 #[tokio::test]
 async fn citus_pages_of_all_partitions_are_ordered_and_limited() {
     let cluster = CitusCluster::start(2).unwrap();
-    let folder = TestFolder::new();
-    let store = open(&folder, &cluster).await;
+    check_pages(&open(&TestFolder::new(), &cluster).await).await;
+}
+
+pub(super) async fn check_pages(store: &PostgresStore) {
     let rows: Vec<_> = (0..40)
         .map(|id| {
-            (
-                format!("state/cart/{id:02}"),
-                bytes::Bytes::from(vec![id; usize::from(id % 2) * 200_000]),
-            )
+            (format!("state/cart/{id:02}"), Bytes::from(vec![id; usize::from(id % 2) * 200_000]))
         })
         .collect();
     for (key, value) in &rows {
@@ -191,13 +312,13 @@ async fn citus_works_in_the_schema_of_a_plain_role_and_behind_a_pooler() {
 
         let fence = format!("{kind}/001");
         let epoch = store.acquire(vec![fence.clone()]).await.unwrap();
-        let writes = (0..9).map(|id| (format!("state/{kind}/{id}"), Some("x".into()))).collect();
+        let writes = (0..9).map(|id| (format!("due/{kind}/001/{id}"), Some("x".into()))).collect();
         store
             .commit(StoreCommit { fences: vec![(fence, epoch)], writes, is_deletion: false })
             .await
             .unwrap();
 
-        let page = store.range(format!("state/{kind}/"), format!("state/{kind}0"), 20).await;
+        let page = store.range(format!("due/{kind}/"), format!("due/{kind}0"), 20).await;
         assert_eq!(page.unwrap().rows.len(), 9);
         assert_eq!(findings(&store).await, "");
     }
@@ -219,27 +340,13 @@ async fn doctor_names_the_workers_of_citus_that_need_attention() {
 
     cluster.add_worker().unwrap();
     assert_eq!(findings(&store).await, "a worker has no entities\n");
-    let worker = &cluster.workers[1];
-    let name = format!("the worker 127.0.0.1:{}", worker.port());
-    // No server of the test has TLS.
-    worker.set("citus.node_conninfo", "sslmode=require").unwrap();
-    until_says("cannot connect to another", async || findings(&store).await).await;
-    worker.set("citus.node_conninfo", "sslmode=disable").unwrap();
 
-    for (setting, value, found) in [
-        ("fsync", "off", "with `fsync = off`"),
-        ("autovacuum", "off", "autovacuum is off"),
-        ("citus.recover_2pc_interval", "1min", "after the crash of a server"),
-        ("synchronous_commit", "off", "with `synchronous_commit = off`"),
-    ] {
-        worker.set(setting, value).unwrap();
+    let worker = &cluster.workers[0];
+    let name = format!("the worker 127.0.0.1:{}", worker.port());
+    for (setting, found) in [("fsync", "with `fsync = off`"), ("autovacuum", "autovacuum is off")] {
+        worker.set(setting, "off").unwrap();
         until_says(&format!("at {name}: {found}"), async || findings(&store).await).await;
     }
-    let epoch = store.acquire(vec!["a".to_owned()]).await;
-    assert_contains(epoch.unwrap_err(), &format!("{name} can lose commits"));
-
-    worker.crash().unwrap();
-    assert_contains(findings(&store).await, &format!("{name} fails"));
 }
 
 #[needs(citus)]
@@ -254,7 +361,7 @@ async fn tables_that_are_older_than_citus_keep_working() {
     cluster.coordinator.sql("CREATE EXTENSION citus").unwrap();
     let store = open(&folder, &cluster).await;
     put(&store, "state/cart/ben").await.unwrap();
-    assert!(!store.is_partitioned());
+    assert!(!store.is_partitioned() && store.servers().is_none());
     assert_eq!(
         store.range("state/".to_owned(), "state0".to_owned(), 5).await.unwrap().rows.len(),
         2

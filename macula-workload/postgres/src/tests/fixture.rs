@@ -15,7 +15,6 @@ use tokio::task::JoinSet;
 use crate::PostgresStore;
 use crate::dialer::PrimaryDialer;
 use crate::harness::PostgresServer;
-use crate::pool::DatabasePool;
 use crate::settings::DatabaseFiles;
 
 pub(super) struct TestFolder(PathBuf);
@@ -42,11 +41,7 @@ impl TestFolder {
     /// Returns a store with two connections, whose operations have one second.
     pub(super) fn open_impatient(&self, url: &str) -> PostgresStore {
         let files = DatabaseFiles { url: self.write("url", url), authorities: None };
-        PostgresStore(DatabasePool::new(
-            PrimaryDialer::new(files).unwrap(),
-            2,
-            Duration::from_secs(1),
-        ))
+        PostgresStore::new(PrimaryDialer::new(files).unwrap(), 2, Duration::from_secs(1))
     }
 }
 

@@ -110,7 +110,7 @@ async fn settings_of_the_role_repair_a_store_and_never_change_its_tables() {
 
     // The second operation gets no session of its own, and waits for the first one.
     server.sql("ALTER ROLE macula SET search_path = other").unwrap();
-    let slow = store.0.run(async |it| it.batch("SELECT pg_sleep(0.5)").await);
+    let slow = store.pool.run(async |it| it.batch("SELECT pg_sleep(0.5)").await);
     assert_eq!(tokio::join!(slow, store.id()).1, Ok(id));
     server.crash().unwrap();
     server.resume().unwrap();

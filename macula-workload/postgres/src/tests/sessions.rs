@@ -43,8 +43,9 @@ async fn locked_table_leaves_no_statement_at_the_server() {
     folder.write("own.pem", &own.cert.pem());
     let store = folder.open_impatient(&(server.url() + "?sslrootcert=own.pem"));
     check_lock(&server, &store).await;
-    let prepared =
-        async || store.0.run(async |it| it.query("TABLE pg_prepared_statements", &[]).await).await;
+    let prepared = async || {
+        store.pool.run(async |it| it.query("TABLE pg_prepared_statements", &[]).await).await
+    };
     assert!(!until_ok(prepared).await.is_empty(), "a direct connection prepares no statements");
 }
 
@@ -59,7 +60,7 @@ async fn sessions_of_lost_connections_are_ended() {
     address.target.send_replace(server.port());
     until_says("true", async || {
         let sleep =
-            || store.0.run(async |connection| connection.batch("SELECT pg_sleep(0.1)").await);
+            || store.pool.run(async |connection| connection.batch("SELECT pg_sleep(0.1)").await);
         join_all([sleep(), sleep()]).await.iter().all(Result::is_ok)
             && sessions(&server, &lost) == 0
     })
@@ -90,7 +91,7 @@ async fn store_works_behind_a_pooler_in_transaction_mode() {
     assert_eq!(last.rows, Vec::from_iter(all.rows.into_iter().rev().take(2)));
     assert_eq!(findings(&stores[0]).await, "");
     let id = "SELECT txid_current_if_assigned()";
-    let rows = stores[0].0.run(async |it| it.read(id, &[]).await).await.unwrap();
+    let rows = stores[0].pool.run(async |it| it.read(id, &[]).await).await.unwrap();
     assert_eq!(rows[0].get::<_, Option<i64>>(0), None, "a read uses up a transaction id");
 
     // The connections to the pooler outlast the primary.

@@ -33,7 +33,7 @@ async fn beside_snapshot(server: &PostgresServer, url_file: &Path) -> (PostgresS
     let holder = session(server, SNAPSHOT).await;
     server.sql(DEAD_ROWS).unwrap();
     for _ in 0..2 {
-        store.0.run(async |it| store.0.ranges.check(it).await).await.unwrap();
+        store.pool.run(async |it| store.plain.ranges.check(it).await).await.unwrap();
     }
     (store, holder)
 }
@@ -41,7 +41,7 @@ async fn beside_snapshot(server: &PostgresServer, url_file: &Path) -> (PostgresS
 /// Returns the number of the table's pages that some reads touch.
 async fn pages_of(store: &PostgresStore, reads: impl Future<Output = ()>) -> i64 {
     let sql = "SELECT pg_stat_get_xact_blocks_fetched('macula_entity_rows'::regclass)";
-    let run = async |sql| store.0.run(async |it| it.query(sql, &[]).await).await.unwrap();
+    let run = async |sql| store.pool.run(async |it| it.query(sql, &[]).await).await.unwrap();
     run("BEGIN").await;
     let before: i64 = run(sql).await[0].get(0);
     reads.await;

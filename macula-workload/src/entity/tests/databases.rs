@@ -201,6 +201,15 @@ async fn citus_takes_the_entities_of_a_plain_database_and_returns_them() {
     check_copy(PostgresServer::start(None).unwrap(), &cluster.coordinator).await;
 }
 
+#[needs(slow_tier, citus)]
+#[tokio::test(flavor = "multi_thread")]
+async fn citus_tables_of_the_previous_release_work_and_are_copied_to_new_ones() {
+    let earlier = CitusCluster::start(1).unwrap();
+    earlier.create_earlier_tables().unwrap();
+    let cluster = CitusCluster::start(2).unwrap();
+    check_copy(earlier.coordinator, &cluster.coordinator).await;
+}
+
 #[needs(slow_tier, postgres)]
 #[tokio::test(flavor = "multi_thread")]
 async fn entities_are_copied_between_two_databases() {

@@ -16,9 +16,10 @@ use tokio::time::sleep;
 use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::draft::EntityDraft;
 use crate::error::{EntityStoreError, Error};
+use crate::forwarding::settle;
 use crate::limits::millis;
 use crate::operator::stored::read_record;
-use crate::operator::unhosted::{is_unhosted, take_epoch};
+use crate::operator::unhosted::{commit_unhosted, is_unhosted, take_epoch};
 use crate::operator::unhosted_erasure::STEP_ROWS;
 use crate::placement::table::PlacementTable;
 use crate::rows;
@@ -134,6 +135,7 @@ async fn read_requests(
     store: &dyn EntityStore,
     keeper: &EntityAddress,
 ) -> Result<Option<(EntityRecord, Vec<String>)>, Error> {
+    Box::pin(settle(store, Some(keeper))).await?;
     let inbox = RowScan::of_prefix(store, &rows::inbox(keeper));
     let page = inbox.page_rows(STEP_ROWS).first_page().await?;
     let record = read_record(store, keeper).await?;
@@ -180,7 +182,7 @@ async fn send_receipts(
     }
 
     // The record keeps its stamp, so that later reports of a keeper with that name are behind these receipts.
-    match store.commit(draft.take_commit(keeper, taken.epoch, now_ms)).await {
+    match commit_unhosted(store, draft.take_commit(keeper, taken.epoch, now_ms)).await {
         // A host or another deletion has come, and answers.
         Ok(()) | Err(EntityStoreError::Fenced) => Ok(()),
         Err(error) => Err(error.into()),
@@ -202,6 +204,7 @@ async fn remove_notes(
     }
 
     // A message may become an item meanwhile, so the messages are read first.
+    Box::pin(settle(store, None)).await?;
     let visit_message = |key: &str, row: &Bytes| {
         if let Some(keeper) = rows::parse_message(key)
             && !is_erasure(row)

@@ -16,6 +16,7 @@ use super::{absent_keepers, earlier_copy, unhosted};
 use crate::address::EntityAddress;
 use crate::client::{EntityClient, EntityRequest};
 use crate::error::Error;
+use crate::forwarding::settle;
 use crate::operator::stored::read_record;
 use crate::placement::table::PlacementTable;
 use crate::rows;
@@ -160,9 +161,9 @@ impl DeletionRun {
     /// Deletes an entity once, and waits for its host. A new entity with that id stays.
     async fn delete_one(&mut self, address: &EntityAddress) -> Result<(), Error> {
         self.runtime.check_kind_access(address.kind())?;
-        if self.runtime.current_store().await?.is_none() {
-            return Ok(());
-        }
+        let Some(store) = self.runtime.current_store().await? else { return Ok(()) };
+        // A message that arrived after the deletion would create the entity again.
+        Box::pin(settle(&*store, Some(address))).await?;
 
         let erased = erase(self.runtime.clone(), address.clone(), None).await;
         self.count(erased)?;

@@ -1,7 +1,8 @@
 //! Search for all traces of the entities with a prefix.
 //!
 //! A search is no snapshot. A message may become a state while the search runs, so the inboxes of all kinds are read before
-//! any state. The search then sees the message, or the state that has followed from it.
+//! any state. The search then sees the message, or the state that has followed from it. For the same reason, the messages between
+//! the servers of a store are forwarded first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use macula_core::wire;
 
 use crate::address::{EntityAddress, SYSTEM_KIND, check_kind, check_name};
 use crate::error::Error;
+use crate::forwarding::settle;
 use crate::operator::stored::{kinds_in, read_record};
 use crate::operator::unknown_kinds::check_known;
 use crate::placement::keeper_notes::KeeperNote;
@@ -126,6 +128,7 @@ impl PrefixSearch {
         let table = runtime.read_table().await?;
         let Some((marker, _)) = &table.marker else { return Ok(None) };
         let store = runtime.0.parts.stores.open_marked(marker).await?;
+        Box::pin(settle(&*store, None)).await?;
         let kinds = selection.find_kinds(&*store, &table).await?;
         let prefix = selection.prefix.clone();
 

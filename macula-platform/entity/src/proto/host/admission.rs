@@ -104,6 +104,9 @@ impl ShardHost {
             );
             return Some(Response::Refused(Error::Unavailable(reason)));
         }
+        if let Some(refusal) = self.refuse_beside_outage(&attempt.to) {
+            return Some(refusal);
+        }
         if self.calls.used() < OPEN_CALLS_MIN || !attempt.can_be_deferred() {
             return None;
         }
@@ -116,6 +119,18 @@ impl ShardHost {
             self.commits.finished(),
         )?;
         Some(Response::Retry { reason: reason.to_owned(), may_have_run: false })
+    }
+
+    /// Refuses a call whose server is down, once half of a limit is used. The other half is for the servers that work.
+    fn refuse_beside_outage(&self, address: &EntityAddress) -> Option<Response> {
+        let failure = self.servers.failure_of(address.shard())?;
+        let is_crowded = self.calls.used() >= self.config.calls_max / 2
+            || self.occupancy.busy_count() >= self.config.entities_max / 2;
+        is_crowded.then(|| {
+            Response::Refused(Error::Unavailable(format!(
+                "the rows of {address} cannot be reached, and many calls wait already: {failure}"
+            )))
+        })
     }
 
     /// Responds with the entities whose handlers wait for this one.

@@ -15,6 +15,8 @@ pub(super) enum Awaited {
     Work,
     /// The epoch of the entity's shard, without which nothing is read.
     Epoch,
+    /// The return of the server that has the entity's rows.
+    Server,
     /// The read of the record.
     Record,
     /// A read of the inbox.

@@ -1,4 +1,4 @@
-//! Number of commits that a host has in flight, which follows their measured time.
+//! Number of commits that a host has in flight at one server, which follows their measured time.
 //!
 //! A commit costs much more than an entity in it. So while commits are *short*, one is in flight, and the next one collects the
 //! entities that get ready meanwhile. Behind a *long* commit, that wait would lower the rate, so a second one leaves at once.
@@ -14,7 +14,7 @@ use crate::limits::COMMIT_ROWS_MAX;
 const LONG_COMMIT_MIN: Duration = Duration::from_millis(10);
 
 /// Number of commits in flight from which another one waits until it is large.
-const SMALL_COMMITS_MAX: usize = 2;
+pub(super) const SMALL_COMMITS_MAX: usize = 2;
 
 /// Number of entities that make a commit large. They fill it, and so share the checks of their fences.
 pub(in crate::proto) const LARGE_COMMIT_ENTITIES: usize = COMMIT_ROWS_MAX;
@@ -33,8 +33,6 @@ const COMMIT_DELAY_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(super) struct CommitWindow {
-    /// True for a store that writes its commits one after another. A database writes them side by side.
-    is_serial: bool,
     /// Latest commits, the newest first, up to [`COMMIT_DELAY_MAX`] before that one.
     ended: VecDeque<EndedCommit>,
 }
@@ -46,10 +44,6 @@ struct EndedCommit {
 }
 
 impl CommitWindow {
-    pub(super) const fn set_serial(&mut self, is_serial: bool) {
-        self.is_serial = is_serial;
-    }
-
     pub(super) fn note_end(
         &mut self,
         now: Instant,
@@ -70,17 +64,11 @@ impl CommitWindow {
         (self.ended.len() + 1).clamp(COMMITS_MIN, COMMITS_MAX)
     }
 
-    /// Returns the number of commits in flight from which another one has to be large. The oldest has left at `sent_at`.
-    pub(super) fn small_commits_max(&self, now: Instant, sent_at: Instant) -> usize {
-        let is_alone = self.alone_until(sent_at).is_some_and(|until| now < until);
-        if is_alone { 1 } else { SMALL_COMMITS_MAX }
-    }
-
     /// Returns the time until which no small commit joins one that has left at `sent_at`; `None` if one may do so at once.
     pub(super) fn alone_until(&self, sent_at: Instant) -> Option<Instant> {
         // The fastest commit shows the distance of the store. The others may have waited for a busy host or leader, and further
         // commits would only add to that load.
-        let expects_short = self.is_serial && self.ended.iter().any(|commit| commit.is_short);
+        let expects_short = self.ended.iter().any(|commit| commit.is_short);
         expects_short.then(|| sent_at + LONG_COMMIT_MIN)
     }
 }

@@ -134,8 +134,8 @@ mod tests {
         let mut host = ShardHost::new(Config::default(), (now, Duration::ZERO), 1)
             .checked(Some(Arc::clone(&violation)));
         host.shards.open(address.shard().clone(), 0);
-        host.shards.poll_request();
-        host.handle(now, Input::Acquired(Ok(1)));
+        host.shards.poll_request(&host.servers);
+        host.handle(now, Input::Acquired(crate::StoreServerId(0), Ok(1)));
         let id = host.activate(now, address.clone());
         host.advance(now, &address);
         host.handle(now, Input::Loaded(id, Ok(None)));

@@ -14,7 +14,6 @@ use super::activation::Activation;
 use super::awaited::Awaited;
 use super::messages::{Input, Output, RangePurpose};
 use super::runner::ActorPhase;
-use super::shards::EpochRequest;
 use super::{ShardHost, Timer};
 use crate::address::{EntityAddress, ShardId};
 
@@ -52,7 +51,9 @@ fn read_in(output: &Output) -> Option<(u64, Awaited)> {
 
 const fn read_for(purpose: &RangePurpose) -> Option<(u64, Awaited)> {
     match purpose {
-        RangePurpose::Inbox(id) => Some((id.number, Awaited::Inbox)),
+        RangePurpose::Inbox(id) | RangePurpose::ClosedInbox(id) => {
+            Some((id.number, Awaited::Inbox))
+        }
         RangePurpose::Reply(id, _) => Some((id.number, Awaited::ReplyRow)),
         RangePurpose::Upkeep(id, _) => Some((id.number, Awaited::Upkeep)),
         RangePurpose::Dues { .. } | RangePurpose::Inboxes(_) => None,
@@ -177,6 +178,7 @@ impl ShardHost {
             // Without work, the timer makes the entity leave memory. An entity that has to stay is woken by its clock or its actor.
             Awaited::Work => !activation.residence.is_idle() || self.has_timer(address),
             Awaited::Epoch => self.will_get_epoch(address.shard()),
+            Awaited::Server => self.servers.failure_of(address.shard()).is_some(),
             Awaited::Record => has_read(),
             Awaited::Inbox => {
                 has_read()
@@ -210,11 +212,8 @@ impl ShardHost {
     }
 
     fn will_get_epoch(&self, shard: &ShardId) -> bool {
-        match self.shards.request_for(shard) {
-            Some(EpochRequest::None | EpochRequest::InFlight) => true,
-            Some(EpochRequest::Delayed) => self.timers.get(Timer::Acquire).is_some(),
-            None => false,
-        }
+        let server = self.servers.id_of(shard);
+        self.shards.will_get_epoch(shard, server, self.timers.get(Timer::Acquire(server)).is_some())
     }
 
     fn has_timer(&self, address: &EntityAddress) -> bool {

@@ -17,8 +17,10 @@ use crate::placement::capabilities::OutdatedHost;
 use crate::placement::keeper_notes::KeeperNotes;
 use crate::proto::placement::ShardOrder;
 use crate::rows;
+use crate::rows::outbox::MessageLink;
 use crate::rows::projection::ProjectionKeys;
 use crate::rows::usage::TenantMeasurement;
+use crate::store::servers::{StoreServerId, StoreServers};
 use crate::store::{RowPage, StoreCommit};
 use crate::turn::{EntityTurn, TurnOutcome};
 use crate::wire::{CallAttempt, EntityCallId, Response, VolatileQuery};
@@ -60,6 +62,8 @@ pub(crate) enum ActorEvent {
 pub(crate) enum RangePurpose {
     /// Messages of one entity.
     Inbox(ActivationId),
+    /// Messages of an entity that a deletion has closed. Those on their way from other servers have to arrive first.
+    ClosedInbox(ActivationId),
     /// Times at which the entities of a shard have work.
     Dues { shard: ShardId, epoch: u64 },
     /// Entities of a kind that have messages.
@@ -85,6 +89,8 @@ pub(crate) enum Input {
     Store {
         is_embedded: bool,
     },
+    /// Servers of the store, if it has several. This precedes the result of an operation that has failed.
+    Servers(Option<Arc<StoreServers>>),
     /// True if a commit should have the entities of only one [partition](crate::StorePartition).
     Partitioned(bool),
     /// True if the store [takes wide commits](crate::EntityStore::takes_wide_commits). This precedes each page of the upkeep.
@@ -102,6 +108,10 @@ pub(crate) enum Input {
     Waiters(EntityAddress, CallResponder),
     Volatile(Box<VolatileQuery>, CallResponder),
     Notify(Vec<EntityAddress>),
+    /// These entities have got messages from the outbox.
+    Forwarded(Vec<EntityAddress>),
+    /// Asks whether the host has a shard, with or without an epoch.
+    HasShard(ShardId, CallResponder),
     /// Asks for this reply, if the host has an epoch for each of these shards of a kind.
     Confirm {
         kind: Arc<str>,
@@ -109,7 +119,7 @@ pub(crate) enum Input {
         reply: Bytes,
         responder: CallResponder,
     },
-    Acquired(Result<u64, EntityStoreError>),
+    Acquired(StoreServerId, Result<u64, EntityStoreError>),
     Loaded(ActivationId, Result<Option<Bytes>, EntityStoreError>),
     Range(RangePurpose, Result<RowPage, EntityStoreError>),
     Actor(ActivationId, ActorEvent),
@@ -121,7 +131,8 @@ pub(crate) enum Input {
 #[derive(Debug)]
 pub(crate) enum Output {
     Respond(CallResponder, Response),
-    Acquire(Vec<String>),
+    /// Asks for an epoch for these fences, which are on one server.
+    Acquire(StoreServerId, Vec<String>),
     Load(ActivationId),
     Range {
         purpose: RangePurpose,
@@ -138,6 +149,8 @@ pub(crate) enum Output {
     StopActor(u64),
     /// Tells the owners of these entities that they have messages or expired replies.
     Notify(Vec<EntityAddress>),
+    /// Forwards the messages of these links from the outbox.
+    Forward(Vec<MessageLink>),
     /// Tells a node that these entities, which it follows, have changed.
     Changed((NodeId, Vec<EntityAddress>)),
     Publish(String, Bytes),
@@ -155,7 +168,7 @@ impl Input {
     pub(super) const fn shows_outage(&self) -> bool {
         matches!(
             self,
-            Self::Acquired(Err(EntityStoreError::Failed(_)))
+            Self::Acquired(_, Err(EntityStoreError::Failed(_)))
                 | Self::Loaded(_, Err(EntityStoreError::Failed(_)))
                 | Self::Range(_, Err(EntityStoreError::Failed(_)))
                 | Self::Committed(_, Err(EntityStoreError::Failed(_)))
@@ -173,7 +186,9 @@ impl Output {
     pub(super) fn range_of(rows_max: usize, purpose: RangePurpose, from: Option<String>) -> Self {
         let all = |prefix: String| (rows::end_of(&prefix), prefix);
         let (to, first) = match &purpose {
-            RangePurpose::Inbox(id) => all(rows::inbox(&id.address)),
+            RangePurpose::Inbox(id) | RangePurpose::ClosedInbox(id) => {
+                all(rows::inbox(&id.address))
+            }
             RangePurpose::Dues { shard, .. } => all(rows::dues(shard)),
             RangePurpose::Inboxes(kind) => all(rows::kind_inboxes(kind)),
             RangePurpose::Reply(_, key) => (rows::after(key), key.clone()),

@@ -67,6 +67,10 @@ impl EntityOccupancy {
         self.busy.has_capacity(tenant, 1)
     }
 
+    pub(super) const fn busy_count(&self) -> usize {
+        self.busy.used()
+    }
+
     /// Returns the entity that is evicted next.
     pub(super) fn longest_idle(&self) -> Option<&EntityAddress> {
         self.idle.values().next()

@@ -46,8 +46,9 @@ impl ShardHost {
         while self.has_free_memory()
             && let Some((address, reason)) = self.wakes.pop()
         {
-            // A shard is scanned again when it gets its epoch.
-            if self.shards.open_epoch(address.shard()).is_none() {
+            // A shard is scanned again when it gets its epoch, and when its server returns.
+            let shard = address.shard();
+            if self.shards.open_epoch(shard).is_none() || self.servers.failure_of(shard).is_some() {
                 continue;
             }
 

@@ -1,25 +1,26 @@
-//! Shards that the host has, and their epochs. At most one request for an epoch is in flight, and many shards share it.
+//! Shards that the host has, and their epochs. Each server has at most one request for an epoch, which many shards share.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use super::shard_servers::ShardServers;
 use crate::address::ShardId;
 use crate::limits::COMMIT_ROWS_MAX;
 use crate::rows;
+use crate::store::servers::StoreServerId;
 
 #[derive(Debug, Default)]
 pub(super) struct OwnedShards {
     owned: BTreeMap<ShardId, OwnedShard>,
-    /// False if no shard needs an epoch, which saves a search in each step.
-    needs_epochs: bool,
-    request: EpochRequest,
+    /// False if no request can begin, which saves a search in each step.
+    may_request: bool,
+    /// Servers that take no further request now.
+    requests: BTreeMap<StoreServerId, EpochRequest>,
     /// Closed shards of which the placement has not been told.
     closed: VecDeque<ShardId>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum EpochRequest {
-    #[default]
-    None,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EpochRequest {
     InFlight,
     /// The last request has failed, and the next one waits for a timer.
     Delayed,
@@ -37,7 +38,7 @@ struct OwnedShard {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShardEpoch {
     Needed,
-    Requested,
+    Requested(StoreServerId),
     Is(u64),
 }
 
@@ -80,7 +81,7 @@ impl OwnedShards {
     pub(super) fn epoch(&self, shard: &ShardId) -> Option<u64> {
         match self.owned.get(shard)?.epoch {
             ShardEpoch::Is(epoch) => Some(epoch),
-            ShardEpoch::Needed | ShardEpoch::Requested => None,
+            ShardEpoch::Needed | ShardEpoch::Requested(_) => None,
         }
     }
 
@@ -100,7 +101,7 @@ impl OwnedShards {
             scan: DueScan::default(),
         };
         self.owned.insert(shard, owned);
-        self.needs_epochs = true;
+        self.may_request = true;
     }
 
     /// Stops new work in a shard that the host has.
@@ -126,65 +127,88 @@ impl OwnedShards {
         if let Some(owned) = self.owned.get_mut(shard) {
             owned.epoch = ShardEpoch::Needed;
             owned.scan = DueScan::default();
-            self.needs_epochs = true;
+            self.may_request = true;
         }
     }
 
-    /// Returns the fences of the next request for an epoch.
-    pub(super) fn poll_request(&mut self) -> Option<Vec<String>> {
-        if !self.needs_epochs || self.request != EpochRequest::None {
+    /// Returns the server and the fences of the next request for an epoch.
+    pub(super) fn poll_request(
+        &mut self,
+        servers: &ShardServers,
+    ) -> Option<(StoreServerId, Vec<String>)> {
+        if !self.may_request {
             return None;
         }
+
+        let needy = self.owned.iter().filter(|(_, owned)| owned.epoch == ShardEpoch::Needed);
+        let mut wanted = needy.map(|(shard, _)| servers.id_of(shard));
+        let Some(server) = wanted.find(|server| !self.requests.contains_key(server)) else {
+            self.may_request = false;
+            return None;
+        };
 
         let mut fences = Vec::new();
-        for (shard, owned) in self.with_epoch(ShardEpoch::Needed).take(COMMIT_ROWS_MAX) {
-            owned.epoch = ShardEpoch::Requested;
+        let needy = self.with_epoch(ShardEpoch::Needed);
+        let of_server = needy.filter(|(shard, _)| servers.id_of(shard) == server);
+        for (shard, owned) in of_server.take(COMMIT_ROWS_MAX) {
+            owned.epoch = ShardEpoch::Requested(server);
             fences.push(rows::fence(shard));
         }
-
-        // A full request may have left shards out.
-        self.needs_epochs = fences.len() == COMMIT_ROWS_MAX;
-        if fences.is_empty() {
-            return None;
-        }
-        self.request = EpochRequest::InFlight;
-        Some(fences)
+        self.requests.insert(server, EpochRequest::InFlight);
+        Some((server, fences))
     }
 
-    /// Gives an epoch to the shards of the request in flight, and returns them.
-    pub(super) fn finish_request(&mut self, epoch: u64) -> Vec<ShardId> {
-        self.request = EpochRequest::None;
+    /// Gives an epoch to the shards of a request in flight, and returns them.
+    pub(super) fn finish_request(&mut self, server: StoreServerId, epoch: u64) -> Vec<ShardId> {
+        self.allow_request(server);
 
         let mut shards = Vec::new();
-        for (shard, owned) in self.with_epoch(ShardEpoch::Requested) {
+        for (shard, owned) in self.with_epoch(ShardEpoch::Requested(server)) {
             owned.epoch = ShardEpoch::Is(epoch);
             shards.push(shard.clone());
         }
         shards
     }
 
-    /// Notes that the request has failed. The next one waits for [`allow_request`](Self::allow_request).
-    pub(super) fn fail_request(&mut self) {
-        for (_, owned) in self.with_epoch(ShardEpoch::Requested) {
+    /// Notes that a request has failed. The next one to its server waits for [`allow_request`](Self::allow_request).
+    pub(super) fn fail_request(&mut self, server: StoreServerId) {
+        for (_, owned) in self.with_epoch(ShardEpoch::Requested(server)) {
             owned.epoch = ShardEpoch::Needed;
         }
-        self.needs_epochs = true;
-        self.request = EpochRequest::Delayed;
+        self.requests.insert(server, EpochRequest::Delayed);
+        // Some of these shards may have moved to another server.
+        self.may_request = true;
     }
 
-    /// Returns the state of the request that gives a shard its epoch; `None` if no request is going to name the shard.
+    /// Notes that shards may have other servers now.
+    pub(super) const fn note_servers(&mut self) {
+        self.may_request = true;
+    }
+
+    /// Returns true if a request names a shard, or is going to. `has_timer` says whether the delay of its server will end.
     #[cfg(any(test, feature = "harness"))]
-    pub(super) fn request_for(&self, shard: &ShardId) -> Option<EpochRequest> {
-        let is_named = match self.owned.get(shard)?.epoch {
-            ShardEpoch::Needed => self.needs_epochs,
-            ShardEpoch::Requested => self.request == EpochRequest::InFlight,
-            ShardEpoch::Is(_) => false,
-        };
-        is_named.then_some(self.request)
+    pub(super) fn will_get_epoch(
+        &self,
+        shard: &ShardId,
+        server: StoreServerId,
+        has_timer: bool,
+    ) -> bool {
+        match self.owned.get(shard).map(|owned| owned.epoch) {
+            Some(ShardEpoch::Needed) => match self.requests.get(&server) {
+                None => self.may_request,
+                Some(EpochRequest::InFlight) => true,
+                Some(EpochRequest::Delayed) => has_timer,
+            },
+            Some(ShardEpoch::Requested(asked)) => {
+                self.requests.get(&asked) == Some(&EpochRequest::InFlight)
+            }
+            Some(ShardEpoch::Is(_)) | None => false,
+        }
     }
 
-    pub(super) const fn allow_request(&mut self) {
-        self.request = EpochRequest::None;
+    pub(super) fn allow_request(&mut self, server: StoreServerId) {
+        self.requests.remove(&server);
+        self.may_request = true;
     }
 
     /// Returns the epoch and the scan of a shard that starts new work.

@@ -68,7 +68,7 @@ impl ShardHost {
         activation.draft.plan_cleanup(self.wall_ms(now));
         if activation.commits.needs_queue(activation.draft.pending()) {
             activation.commits.note_queued();
-            self.commits.enqueue(id.clone());
+            self.commits.enqueue(&self.servers, id.clone());
         }
 
         match end {
@@ -95,6 +95,13 @@ impl ShardHost {
 
         self.expire_calls(now, address, activation);
         let awaited = match activation.load() {
+            LoadPhase::NotRequested if self.servers.failure_of(address.shard()).is_some() => {
+                // The entities of other servers need the memory. Scans and sweeps find the work of this one again.
+                if activation.calls.first().is_none() {
+                    return StepEnd::Leaves(LEFT_MEMORY);
+                }
+                Awaited::Server
+            }
             LoadPhase::NotRequested => self.request_record(id, activation),
             LoadPhase::Requested => Awaited::Record,
             LoadPhase::Done => self.work(now, id, activation, current_turn),
@@ -204,7 +211,12 @@ impl ShardHost {
         activation.inbox.begin_read(wall_ms);
         let is_batched = id.address.class().batches_messages();
         let rows_max = if is_batched { BATCHED_INBOX_ROWS } else { PAGE_ROWS };
-        self.outputs.push_back(Output::range_of(rows_max, RangePurpose::Inbox(id.clone()), None));
+        let purpose = if activation.record().is_closed() {
+            RangePurpose::ClosedInbox(id.clone())
+        } else {
+            RangePurpose::Inbox(id.clone())
+        };
+        self.outputs.push_back(Output::range_of(rows_max, purpose, None));
     }
 
     /// Counts an entity against the limits of memory, and sets its timer. An entity that has been idle for long leaves instead.
@@ -311,6 +323,10 @@ impl ShardHost {
 
     /// Returns the reason why a call has not got its turn in time.
     fn describe_delay(&self, address: &EntityAddress, activation: &Activation) -> String {
+        if let Some(failure) = self.servers.failure_of(address.shard()) {
+            return format!("the rows of {address} cannot be reached: {failure}");
+        }
+
         let awaits_record = matches!(activation.awaited(), Awaited::Epoch | Awaited::Record);
         if awaits_record || activation.inbox.retry_at().is_some() {
             return match &self.store_error {

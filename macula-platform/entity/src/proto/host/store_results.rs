@@ -20,6 +20,7 @@ use super::{ShardHost, deletion};
 use crate::address::EntityAddress;
 use crate::draft::EntityDraft;
 use crate::error::{EntityStoreError, Error};
+use crate::rows::outbox::MessageLink;
 use crate::rows::record::EntityRecord;
 use crate::store::RowPage;
 use crate::wire::Response;
@@ -90,7 +91,9 @@ impl ShardHost {
         result: Result<RowPage, EntityStoreError>,
     ) {
         match purpose {
-            RangePurpose::Inbox(id) => self.on_inbox(now, &id, result),
+            RangePurpose::Inbox(id) | RangePurpose::ClosedInbox(id) => {
+                self.on_inbox(now, &id, result);
+            }
             RangePurpose::Reply(id, _) => self.on_reply_row(now, &id, result),
             RangePurpose::Upkeep(id, _) => self.on_upkeep_page(now, &id, result.ok()),
             // A failed read ends the sweep as an empty page does. Sweeps are periodic, so the next one finds the messages.
@@ -158,6 +161,10 @@ impl ShardHost {
         match result {
             Ok(()) => self.release(now, &group.entities),
             Err(error @ EntityStoreError::Full(_)) => self.on_refused(now, group, &error),
+            // Nothing was written, and the host has just learned where the entities are now.
+            Err(EntityStoreError::Moved) => {
+                group.entities.into_iter().for_each(|id| self.commits.enqueue(&self.servers, id));
+            }
             Err(error) => self.on_unknown_outcome(now, &group, &error),
         }
     }
@@ -166,7 +173,7 @@ impl ShardHost {
     fn on_refused(&mut self, now: Instant, group: GroupCommit, error: &EntityStoreError) {
         // The store may take the changes of some entities alone, for example those of a deletion.
         let [id] = group.entities.as_slice() else {
-            return self.commits.retry_alone(group.entities);
+            return self.commits.retry_alone(&self.servers, group.entities);
         };
         // An entity that has left memory during its commit has already answered its calls.
         if self.activations.current(id).is_none() {
@@ -196,12 +203,18 @@ impl ShardHost {
         }
     }
 
-    /// Sends what has waited for a commit, and tells the receivers of its messages.
+    /// Sends what has waited for a commit. The receivers of its messages are told, or else the messages are forwarded.
     fn release(&mut self, now: Instant, entities: &[ActivationId]) {
         let mut receivers = Vec::new();
+        let mut links = Vec::new();
         for id in entities {
             self.change_current(now, id, |host, activation| {
-                receivers.extend(host.release_entity(&id.address, activation));
+                for to in host.release_entity(&id.address, activation) {
+                    match MessageLink::between(&id.address, &to) {
+                        Some(link) if host.servers.are_several() => links.push(link),
+                        _ => receivers.push(to),
+                    }
+                }
             });
         }
 
@@ -209,6 +222,9 @@ impl ShardHost {
         receivers.dedup();
         if !receivers.is_empty() {
             self.outputs.push_back(Output::Notify(receivers));
+        }
+        if !links.is_empty() {
+            self.outputs.push_back(Output::Forward(links));
         }
     }
 

@@ -28,16 +28,13 @@ use super::runner::{ActorPhase, TurnSource, WorkOrder};
 use super::suspects::SuspectAdmission;
 use crate::address::EntityAddress;
 use crate::error::Error;
+use crate::limits::UNCONFIRMED_AGE_MS;
 use crate::rows;
 use crate::rows::own::OwnRows;
 use crate::rows::record::EXPIRED_LEN_MAX;
 use crate::rows::record::failures::EntityWork;
 use crate::turn::{CommitBarrier, EntityTurn, InboxOrigin};
 use crate::wire::{EntityMessage, Response};
-
-/// Age from which a message may belong to a commit that its sender has given up. A database can show such a commit before its
-/// standby has it. A later commit confirms all earlier ones, so the message waits for one.
-const UNCONFIRMED_AGE_MS: u64 = 3_000;
 
 /// Result of the checks before the turn of a call whose request may have ended an earlier host.
 enum CrashCheck {

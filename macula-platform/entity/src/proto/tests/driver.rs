@@ -10,6 +10,7 @@ use macula_core::settings::ms;
 use macula_core::supervision::Backoff;
 use macula_core::wire;
 
+use crate::StoreServerId;
 use crate::address::ShardId;
 use crate::limits::RETRY_BACKOFF;
 use crate::proto::host::invariants::FirstViolation;
@@ -189,7 +190,7 @@ impl HostDriver {
         }
         self.shards.insert(shard(id), id.to_owned());
         self.handle(Input::Shard(ShardOrder::Open(shard(id))));
-        self.handle(Input::Acquired(Ok(1)));
+        self.handle(Input::Acquired(StoreServerId(0), Ok(1)));
         self.pass(0);
         self.scanned(id, None);
     }
@@ -339,7 +340,7 @@ impl HostDriver {
         Some(match output {
             Output::Changed(_) => "changed".to_owned(),
             Output::Respond(_, response) => self.take_response(response),
-            Output::Acquire(fences) => format!("acquire {}", fences.len()),
+            Output::Acquire(_, fences) => format!("acquire {}", fences.len()),
             Output::Load(id) => {
                 self.activations.insert(id.address.id().to_owned(), id.clone());
                 format!("load {}", id.address.id())
@@ -347,7 +348,9 @@ impl HostDriver {
             Output::Range { purpose, from, to, .. } => {
                 self.last_range = (from, to);
                 match purpose {
-                    RangePurpose::Inbox(id) => format!("inbox {}", id.address.id()),
+                    RangePurpose::Inbox(id) | RangePurpose::ClosedInbox(id) => {
+                        format!("inbox {}", id.address.id())
+                    }
                     RangePurpose::Dues { shard, .. } => format!("scan {}", self.shards[&shard]),
                     RangePurpose::Reply(..) => "replies".to_owned(),
                     RangePurpose::Upkeep(..) => "upkeep".to_owned(),
@@ -373,6 +376,7 @@ impl HostDriver {
                 format!("stop {id}")
             }
             Output::Notify(_) => "notify".to_owned(),
+            Output::Forward(_) => "forward".to_owned(),
             Output::NoteKeeper(_) => "note queue".to_owned(),
             Output::Publish(topic, body) => {
                 self.last_publication = body;

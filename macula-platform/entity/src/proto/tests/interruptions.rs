@@ -4,6 +4,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::settings::ms;
 
 use super::driver::{HostDriver, KIND, START_MS, address, outage, read, reminder, shard};
+use crate::StoreServerId;
 use crate::proto::host::{ActorEvent, Input, KindProcesses};
 use crate::proto::placement::ShardOrder;
 use crate::proto::stalls::ProgramStalls;
@@ -90,7 +91,7 @@ fn commit_during_an_outage_uses_no_attempt() {
         let mut host = running_reminder();
         drop(if has_failed { host.fail("a") } else { host.finish("a", read()) });
         host.committed(Err(outage()));
-        host.handle(Input::Acquired(Ok(1)));
+        host.handle(Input::Acquired(StoreServerId(0), Ok(1)));
         host.pass(200);
         host.wake("a", &reminder(DUE_MS));
         host.inbox("a", &[], false);

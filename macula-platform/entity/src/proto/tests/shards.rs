@@ -5,6 +5,7 @@ use macula_core::settings::ms;
 use super::driver::{
     HostDriver, KIND, START_MS, address, outage, read, record, reminder, shard, write,
 };
+use crate::StoreServerId;
 use crate::address::ShardId;
 use crate::limits::millis;
 use crate::proto::host::clock::CLOCK_STEP_MS;
@@ -49,7 +50,7 @@ fn shard_reads_nothing_after_failed_commit_until_it_has_new_epoch() {
     host.finish("a", write(1));
     assert_eq!(host.committed(Err(outage())), "retry (may have run), stop a, acquire 1");
     assert_eq!(host.call("a"), "");
-    assert_eq!(host.handle(Input::Acquired(Ok(2))), "load a, start a");
+    assert_eq!(host.handle(Input::Acquired(StoreServerId(0), Ok(2))), "load a, start a");
     host.loaded("a", Ok(None));
     host.actor("a", ActorEvent::Started);
     host.finish("a", write(1));
@@ -64,10 +65,10 @@ fn epochs_are_requested_in_one_batch_at_a_time_and_again_after_failure() {
         let shard = ShardId { number, kind: "other".into() };
         assert_eq!(host.handle(Input::Shard(ShardOrder::Open(shard))), "");
     }
-    assert_eq!(host.handle(Input::Acquired(Err(outage()))), "");
+    assert_eq!(host.handle(Input::Acquired(StoreServerId(0), Err(outage()))), "");
     assert_eq!(host.after(200), "acquire 128");
-    assert_eq!(host.handle(Input::Acquired(Ok(2))), "acquire 1");
-    assert_eq!(host.handle(Input::Acquired(Ok(3))), "");
+    assert_eq!(host.handle(Input::Acquired(StoreServerId(0), Ok(2))), "acquire 1");
+    assert_eq!(host.handle(Input::Acquired(StoreServerId(0), Ok(3))), "");
 }
 
 #[test]
@@ -75,7 +76,7 @@ fn scan_of_earlier_epoch_wakes_no_entity() {
     let mut host = HostDriver::new();
     assert_eq!(host.handle(Input::Shard(ShardOrder::Abort(shard("a"), "lost"))), "closed a");
     host.handle(Input::Shard(ShardOrder::Open(shard("a"))));
-    host.handle(Input::Acquired(Ok(2)));
+    host.handle(Input::Acquired(StoreServerId(0), Ok(2)));
     assert_eq!(host.scanned("a", Some(START_MS)), "");
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use macula_core::backoff::exponential_delay;
 use tokio::time::sleep;
 
-use super::checks::{WorkerResponse, ask_workers};
+use crate::citus::checks::{WorkerResponse, ask_workers};
 use crate::connection::{DatabaseConnection, column};
 use crate::error::Error;
 

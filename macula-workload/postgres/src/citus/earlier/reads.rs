@@ -29,7 +29,7 @@ const SCAN_DESCENDING: &str = "
     SELECT key, length(value), CASE WHEN length(value) <= 256 THEN value END FROM macula_entity_rows
     WHERE key >= $1 AND key < $2 ORDER BY key DESC LIMIT $3";
 
-pub(crate) async fn get(
+pub(super) async fn get(
     connection: &DatabaseConnection,
     key: &str,
 ) -> Result<Option<Bytes>, Error> {
@@ -40,7 +40,7 @@ pub(crate) async fn get(
     Ok(value.map(Bytes::copy_from_slice))
 }
 
-pub(crate) async fn get_many(
+pub(super) async fn get_many(
     connection: &DatabaseConnection,
     keys: &[String],
 ) -> Result<Vec<Option<Bytes>>, Error> {
@@ -74,7 +74,7 @@ pub(crate) async fn get_many(
 }
 
 /// Returns at most `max` rows from `from` on and before `to`.
-pub(crate) async fn page(
+pub(super) async fn page(
     connection: &DatabaseConnection,
     order: KeyOrder,
     from: &str,

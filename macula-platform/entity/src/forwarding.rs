@@ -1,0 +1,360 @@
+//! Forwarding of messages from the [outbox](crate::rows::outbox) to the inboxes, once and in order.
+//!
+//! A *round* takes these steps for some links, whose senders share a server, as do their receivers:
+//!
+//! 1. Take an epoch of each link's fence, and read its *receipt*. A node keeps both for later rounds.
+//! 2. Read the first messages of each link.
+//! 3. At the receivers' server, commit the messages that are not in the receipt, and the new receipt, under that epoch.
+//! 4. At the senders' server, delete all messages that were read.
+//!
+//! # Invariants
+//!
+//! 1. **No loss.** A message leaves the outbox only after a commit has put it into its inbox.
+//! 2. **Once.** A message that was delivered and is still in the outbox is in the receipt. A hash leaves the receipt only after the
+//!    holder of the epoch has deleted its message, or has read the whole link without finding it. A key never returns.
+//! 3. **Order.** An entity has one commit in flight, and its stamps grow. So a read that finds a message also finds the earlier
+//!    ones of its sender that are still there, and a round delivers the beginning of what it has read.
+//!
+//! None of these depends on who owns a shard. So any node may forward any link at any time, and two that do so only fence each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use macula_core::clock::{Clock as _, TokioClock};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use crate::address::EntityAddress;
+use crate::error::EntityStoreError;
+use crate::limits::{
+    COMMIT_LEN_MAX, COMMIT_ROWS_MAX, UNCONFIRMED_AGE_MS, WIDE_COMMIT_ROWS_MAX, millis,
+};
+use crate::rows;
+use crate::rows::outbox::{self, MessageLink, OUTBOX};
+use crate::rows::record::MessageRow;
+use crate::store::scan::RowScan;
+use crate::store::{EntityStore, StoreCommit};
+
+/// Maximum number of links in a round.
+pub(crate) const ROUND_LINKS_MAX: usize = 64;
+
+/// Maximum number of the messages that a round takes from one link. With their receipt, they fit into a commit.
+const LINK_MESSAGES_MAX: usize = 100;
+
+/// Maximum length of those messages, in bytes. The rest of a commit is for the last message, and for the receipt.
+const LINK_LEN_MAX: usize = COMMIT_LEN_MAX / 2;
+
+/// Maximum number of the reads of a round in flight, so that commits of entities find a connection.
+const READS_MAX: usize = 8;
+
+/// Maximum number of links whose epochs a node keeps.
+const SESSIONS_MAX: usize = 65_536;
+
+/// Time for which [`forward_all`] leaves messages to the hosts of their senders, whose links it would fence.
+const SETTLE_DELAY: Duration = Duration::from_millis(20);
+
+/// Number of attempts without progress after which [`forward_all`] fails.
+const SETTLE_ATTEMPTS_MAX: usize = 8;
+
+const HASH_LEN: usize = 16;
+
+/// Hash of the key of a message in the outbox. A receipt stays, and the key has the ids of entities.
+type MessageHash = [u8; HASH_LEN];
+
+/// Forwarder of one node, with the links for which it has epochs.
+#[derive(Debug, Default)]
+pub(crate) struct MessageForwarder {
+    /// A link is absent during its round, and after a round that has failed.
+    sessions: Mutex<BTreeMap<MessageLink, LinkSession>>,
+    #[cfg(test)]
+    bug: Option<crate::bug::EntityDefect>,
+}
+
+#[derive(Debug)]
+struct LinkSession {
+    epoch: u64,
+    /// Messages that were delivered, and may still be in the outbox.
+    delivered: BTreeSet<MessageHash>,
+}
+
+/// First messages of a link.
+struct LinkPage {
+    link: MessageLink,
+    session: LinkSession,
+    /// Keys in the outbox, and values.
+    messages: Vec<(String, Bytes)>,
+    has_more: bool,
+}
+
+/// Receiver of the entities that have got messages.
+pub(crate) type DeliveryNotice<'a> = dyn Fn(Vec<EntityAddress>) + Sync + 'a;
+
+impl MessageForwarder {
+    #[cfg(test)]
+    pub(crate) const fn with_bug(mut self, bug: Option<crate::bug::EntityDefect>) -> Self {
+        self.bug = bug;
+        self
+    }
+
+    /// Returns true if an earlier round has left an epoch for one of some links. Another node may have taken a later one since.
+    pub(crate) fn has_session(&self, links: &[MessageLink]) -> bool {
+        let sessions = self.sessions.lock();
+        links.iter().any(|link| sessions.contains_key(link))
+    }
+
+    /// Runs a round, and returns the links that have further messages.
+    pub(crate) async fn forward(
+        &self,
+        store: &dyn EntityStore,
+        links: &[MessageLink],
+        notify: &DeliveryNotice<'_>,
+    ) -> Result<Vec<MessageLink>, EntityStoreError> {
+        let mut sessions = self.take_sessions(store, links).await?.into_iter().peekable();
+        let rows_max =
+            if store.takes_wide_commits() { WIDE_COMMIT_ROWS_MAX } else { COMMIT_ROWS_MAX };
+
+        let mut unfinished = Vec::new();
+        let mut batch = Vec::new();
+        while sessions.peek().is_some() {
+            let reads = sessions.by_ref().take(READS_MAX);
+            let reads: Vec<_> = reads.map(|(link, it)| LinkPage::read(store, link, it)).collect();
+            for page in try_join_all(reads).await? {
+                if page.has_more && !page.messages.is_empty() {
+                    unfinished.push(page.link.clone());
+                }
+                if !fits(&batch, &page, rows_max) {
+                    self.move_messages(store, std::mem::take(&mut batch), notify).await?;
+                }
+                batch.push(page);
+            }
+        }
+        self.move_messages(store, batch, notify).await?;
+        Ok(unfinished)
+    }
+
+    /// Removes the sessions of some links, and opens those that are missing.
+    async fn take_sessions(
+        &self,
+        store: &dyn EntityStore,
+        links: &[MessageLink],
+    ) -> Result<Vec<(MessageLink, LinkSession)>, EntityStoreError> {
+        let mut taken = Vec::new();
+        let mut missing = Vec::new();
+        for link in links {
+            let known = self.sessions.lock().remove_entry(link);
+            match known {
+                Some(entry) => taken.push(entry),
+                None => missing.push(link.clone()),
+            }
+        }
+        if missing.is_empty() {
+            return Ok(taken);
+        }
+
+        // After the new epoch, no commit of another round can change the receipts.
+        let epoch = store.acquire(missing.iter().map(MessageLink::fence).collect()).await?;
+        let receipts = store.get_many(missing.iter().map(MessageLink::receipt).collect()).await?;
+        for (link, mut receipt) in missing.into_iter().zip(receipts) {
+            if planted!(self.bug, crate::bug::EntityDefect::ForgetsReceipts) {
+                receipt = None;
+            }
+            let receipt = receipt.unwrap_or_default();
+            let (hashes, _) = receipt.as_chunks::<HASH_LEN>();
+            taken.push((link, LinkSession { epoch, delivered: hashes.iter().copied().collect() }));
+        }
+        Ok(taken)
+    }
+
+    /// Commits the messages of some pages at their receivers, deletes them at their senders, and keeps the sessions.
+    async fn move_messages(
+        &self,
+        store: &dyn EntityStore,
+        mut pages: Vec<LinkPage>,
+        notify: &DeliveryNotice<'_>,
+    ) -> Result<(), EntityStoreError> {
+        // Both commits together take no space, so a full store should take them.
+        let mut delivery = StoreCommit { is_deletion: true, ..StoreCommit::default() };
+        let mut deletion = delivery.clone();
+        for page in &mut pages {
+            page.add_delivery(&mut delivery);
+            deletion.writes.extend(page.messages.iter().map(|(key, _)| (key.clone(), None)));
+        }
+
+        if planted!(self.bug, crate::bug::EntityDefect::DeletesBeforeDelivery) {
+            store.commit(deletion.clone()).await?;
+        }
+        if !delivery.writes.is_empty() {
+            confirm_old_messages(store, &pages).await?;
+            let receivers = delivery.writes.iter().filter_map(|(key, _)| rows::parse_message(key));
+            let receivers: BTreeSet<_> = receivers.collect();
+            store.commit(delivery).await?;
+            notify(receivers.into_iter().collect());
+        }
+        // The deletion needs no fence: however late it arrives, its messages are delivered.
+        if !deletion.writes.is_empty() {
+            store.commit(deletion).await?;
+        }
+
+        let mut sessions = self.sessions.lock();
+        if sessions.len() + pages.len() > SESSIONS_MAX {
+            sessions.clear();
+        }
+        for LinkPage { link, mut session, messages, .. } in pages {
+            for (key, _) in &messages {
+                session.delivered.remove(&hash_of(key));
+            }
+            sessions.insert(link, session);
+        }
+        Ok(())
+    }
+}
+
+impl LinkPage {
+    async fn read(
+        store: &dyn EntityStore,
+        link: MessageLink,
+        session: LinkSession,
+    ) -> Result<Self, EntityStoreError> {
+        let scan = RowScan::of_prefix(store, &link.messages()).page_rows(LINK_MESSAGES_MAX);
+        let read = scan.first_page().await?;
+
+        let mut page = Self { link, session, messages: Vec::new(), has_more: read.has_more };
+        let mut len = 0;
+        for (key, value) in read.rows {
+            if len >= LINK_LEN_MAX {
+                page.has_more = true;
+                break;
+            }
+            len += key.len() + value.len();
+            page.messages.push((key, value));
+        }
+        Ok(page)
+    }
+
+    /// Adds the messages that were not delivered yet to a commit, with the receipt and the fence.
+    fn add_delivery(&mut self, commit: &mut StoreCommit) {
+        let delivered = &mut self.session.delivered;
+        if !self.has_more {
+            let present: BTreeSet<_> = self.messages.iter().map(|(key, _)| hash_of(key)).collect();
+            delivered.retain(|hash| present.contains(hash));
+        }
+
+        let rows_before = commit.writes.len();
+        for (key, value) in &self.messages {
+            if delivered.insert(hash_of(key))
+                && let Some(key) = outbox::inbox_key(key)
+            {
+                commit.writes.push((key.to_owned(), Some(value.clone())));
+            }
+        }
+
+        if commit.writes.len() > rows_before {
+            let receipt = delivered.iter().flatten().copied().collect();
+            commit.writes.push((self.link.receipt(), Some(receipt)));
+            commit.fences.push((self.link.fence(), self.session.epoch));
+        }
+    }
+
+    /// Returns an upper bound of the number of rows that the page adds to a commit.
+    const fn row_count(&self) -> usize {
+        self.messages.len() + 1
+    }
+
+    /// Returns an upper bound of the length of those rows.
+    fn rows_len(&self) -> usize {
+        let messages: usize = self.messages.iter().map(|(key, it)| key.len() + it.len()).sum();
+        let hashes = self.messages.len() + self.session.delivered.len();
+        messages + self.link.receipt().len() + hashes * HASH_LEN
+    }
+}
+
+/// Makes sure that the senders' server cannot lose what a read has shown of the links with old messages.
+///
+/// A failover could take back the commit of [such a message](UNCONFIRMED_AGE_MS), after its receiver on another server has handled it.
+async fn confirm_old_messages(
+    store: &dyn EntityStore,
+    pages: &[LinkPage],
+) -> Result<(), EntityStoreError> {
+    let old_before_ms = millis(TokioClock.since_epoch()).saturating_sub(UNCONFIRMED_AGE_MS);
+    let is_old = |(key, _): &(String, Bytes)| {
+        outbox::inbox_key(key).is_some_and(|key| MessageRow::time_ms(key, None) < old_before_ms)
+    };
+
+    let old = pages.iter().filter(|page| page.messages.first().is_some_and(is_old));
+    let fences: BTreeSet<_> = old.map(|page| page.link.confirming_fence()).collect();
+    if !fences.is_empty() {
+        store.acquire(fences.into_iter().collect()).await?;
+    }
+    Ok(())
+}
+
+/// Returns true if one commit can take a further page.
+fn fits(batch: &[LinkPage], page: &LinkPage, rows_max: usize) -> bool {
+    let pages = || batch.iter().chain([page]);
+    pages().map(LinkPage::row_count).sum::<usize>() <= rows_max
+        && pages().map(LinkPage::rows_len).sum::<usize>() <= COMMIT_LEN_MAX
+}
+
+fn hash_of(key: &str) -> MessageHash {
+    let mut hash = [0; HASH_LEN];
+    blake3::Hasher::new().update(key.as_bytes()).finalize_xof().fill(&mut hash);
+    hash
+}
+
+/// Returns when the messages that are on their way now have reached their inboxes: all of them, or those to one entity.
+///
+/// A deletion and a copy call this before they read inboxes. It needs all servers, because any of them can have such a message.
+pub(crate) async fn settle(
+    store: &dyn EntityStore,
+    to: Option<&EntityAddress>,
+) -> Result<(), EntityStoreError> {
+    if store.servers().is_none() {
+        return Ok(());
+    }
+
+    let prefix = to.map_or_else(|| OUTBOX.to_owned(), |to| outbox::to_partition(to.shard_number()));
+    let inbox = to.map(rows::inbox).unwrap_or_default();
+    let is_awaited = |key: &String| outbox::inbox_key(key).is_some_and(|it| it.starts_with(&inbox));
+
+    let mut scan = RowScan::of_prefix(store, &prefix);
+    while let Some(page) = scan.next_page().await? {
+        let awaited = page.rows.into_iter().map(|(key, _)| key).filter(is_awaited).collect();
+        Box::pin(forward_all(store, awaited)).await?;
+    }
+    Ok(())
+}
+
+/// Forwards the links of some messages, until none of these is in the outbox.
+pub(crate) async fn forward_all(
+    store: &dyn EntityStore,
+    mut awaited: Vec<String>,
+) -> Result<(), EntityStoreError> {
+    let forwarder = MessageForwarder::default();
+    let mut attempts = 0;
+    while !awaited.is_empty() {
+        sleep(SETTLE_DELAY).await;
+        let values = store.get_many(awaited.clone()).await?;
+        let present = awaited.into_iter().zip(values).filter(|(_, value)| value.is_some());
+        awaited = present.map(|(key, _)| key).collect();
+
+        attempts += 1;
+        let links: BTreeSet<_> =
+            awaited.iter().filter_map(|key| MessageLink::of_key(key)).collect();
+        for link in links {
+            // The hosts of the receivers find the messages by their sweeps.
+            match forwarder.forward(store, &[link], &drop).await {
+                Ok(unfinished) if !unfinished.is_empty() => attempts = 0,
+                Ok(_) | Err(EntityStoreError::Fenced) => {}
+                Err(error) => return Err(error),
+            }
+        }
+
+        if attempts > SETTLE_ATTEMPTS_MAX && !awaited.is_empty() {
+            let reason = "messages between its servers are still on their way".to_owned();
+            return Err(EntityStoreError::Failed(reason));
+        }
+    }
+    Ok(())
+}

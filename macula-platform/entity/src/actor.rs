@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 use crate::address::{EntityAddress, SYSTEM_KIND, check_kind};
 use crate::config::KindOptions;
 use crate::error::{EntityStoreError, Error};
-use crate::forwarding::settle;
+use crate::forwarding::{SettledMessages, settle};
 use crate::kind::KindRuntime;
 use crate::labels::check::LabelChecker;
 use crate::labels::deploys::withdraw_changed_labels;
@@ -447,15 +447,21 @@ impl HostEffects {
             self.inbox.push_unbounded(Input::Host(host::Input::WideCommits(is_wide)));
         }
 
-        let closed = match &purpose {
-            host::RangePurpose::ClosedInbox(id) => Some(id.address.clone()),
+        let inbox = match &purpose {
+            host::RangePurpose::Inbox(id, read) => Some((id.address.clone(), *read)),
             _ => None,
         };
         let is_sweep = matches!(purpose, host::RangePurpose::Inboxes(_));
         let read = move |store: Arc<dyn EntityStore>| async move {
-            if let Some(address) = &closed {
-                Box::pin(settle(&*store, Some(address))).await?;
+            let awaited = inbox.as_ref().and_then(|(to, read)| match read {
+                host::InboxRead::Usual => None,
+                host::InboxRead::BeforeLateTimer => Some(SettledMessages::AvailableTo(to)),
+                host::InboxRead::OfClosedEntity => Some(SettledMessages::To(to)),
+            });
+            if let Some(awaited) = awaited {
+                Box::pin(settle(&*store, awaited)).await?;
             }
+
             if is_sweep {
                 let scan = RowScan::between(&*store, keys.start, keys.end).page_rows(rows_max);
                 return Box::pin(scan.available().first_page()).await;

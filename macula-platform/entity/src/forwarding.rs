@@ -303,22 +303,33 @@ fn hash_of(key: &str) -> MessageHash {
     hash
 }
 
-/// Returns when the messages that are on their way now have reached their inboxes: all of them, or those to one entity.
-///
-/// A deletion and a copy call this before they read inboxes. It needs all servers, because any of them can have such a message.
+/// Messages that [`settle`] awaits.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SettledMessages<'a> {
+    All,
+    To(&'a EntityAddress),
+    /// Those to an entity that are not on a server which is down.
+    AvailableTo(&'a EntityAddress),
+}
+
+/// Returns when some messages that are on their way now have reached their inboxes. Any server can have such a message.
 pub(crate) async fn settle(
     store: &dyn EntityStore,
-    to: Option<&EntityAddress>,
+    messages: SettledMessages<'_>,
 ) -> Result<(), EntityStoreError> {
     if store.servers().is_none() {
         return Ok(());
     }
 
-    let prefix = to.map_or_else(|| OUTBOX.to_owned(), |to| outbox::to_partition(to.shard_number()));
-    let inbox = to.map(rows::inbox).unwrap_or_default();
+    let to_partition =
+        |to: &EntityAddress| RowScan::of_prefix(store, &outbox::to_partition(to.shard_number()));
+    let (mut scan, inbox) = match messages {
+        SettledMessages::All => (RowScan::of_prefix(store, OUTBOX), String::new()),
+        SettledMessages::To(to) => (to_partition(to), rows::inbox(to)),
+        SettledMessages::AvailableTo(to) => (to_partition(to).available(), rows::inbox(to)),
+    };
     let is_awaited = |key: &String| outbox::inbox_key(key).is_some_and(|it| it.starts_with(&inbox));
 
-    let mut scan = RowScan::of_prefix(store, &prefix);
     while let Some(page) = scan.next_page().await? {
         let awaited = page.rows.into_iter().map(|(key, _)| key).filter(is_awaited).collect();
         Box::pin(forward_all(store, awaited)).await?;

@@ -400,6 +400,13 @@ impl EntityRuntime {
 
     /// As [`list_keepers`](Self::list_keepers), for a host, which follows the placement.
     pub(crate) async fn list_keepers_as_host(&self) -> Result<(), Error> {
+        // The deletion would close its entity until all servers are back.
+        if let Some(failure) = self.0.condition.lock().failure_of(HostOperation::Servers) {
+            return Err(Error::Unavailable(format!(
+                "a final deletion needs all servers: {failure}"
+            )));
+        }
+
         let table = self.0.directory.view()?;
         self.list_keepers(&table).await
     }

@@ -4,7 +4,7 @@
 //!
 //! A queue takes its messages in their order. So of all waits of a node for such messages, only that for the oldest one asks.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_platform_entity::{EntityAddress, Error, InboxOrigin, OwnRows};
@@ -32,6 +32,14 @@ pub(crate) enum InboxSearch {
     /// The search goes on from this id.
     Next(String),
     Absent,
+}
+
+/// End of the wait for a job that may be on its way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum JobArrival {
+    NotOnItsWay,
+    /// The search has failed, for example because another server of the store is down.
+    Unknown,
 }
 
 /// Answer of a queue about one job.
@@ -64,18 +72,31 @@ where
     T: JobAnswer,
     F: Future<Output = Result<T, Error>>,
 {
-    let answer = Box::pin(question()).await;
-    let is_missing = match &answer {
+    let is_missing = |answer: &Result<T, Error>| match answer {
         Ok(found) => found.is_missing(),
         // The job may be the one that creates its queue.
         Err(error) => matches!(error, Error::Invalid(_)),
     };
-    if !is_missing || !ENTITY_NUMBERS.contains(&number) {
+    let answer = Box::pin(question()).await;
+    if !is_missing(&answer) || !ENTITY_NUMBERS.contains(&number) {
         return answer;
     }
 
-    Box::pin(until_arrived(jobs, to, number, timeout)).await?;
-    Box::pin(question()).await
+    let deadline = deadline_after(TokioClock.now(), timeout);
+    let mut pause = PAUSE_MIN;
+    loop {
+        let arrival = Box::pin(until_arrived(jobs, to, number, deadline)).await?;
+        let answer = Box::pin(question()).await;
+
+        // Without the result of a search, only an answer that has found the job counts.
+        let is_open = is_missing(&answer)
+            || matches!(answer, Err(Error::Unavailable(_) | Error::Overloaded(_)));
+        if arrival == JobArrival::NotOnItsWay || !is_open {
+            return answer;
+        }
+        sleep(pause).await;
+        pause = PAUSE_MAX.min(2 * pause);
+    }
 }
 
 /// Looks for a job in one page of the inbox, on the owner.
@@ -85,7 +106,10 @@ pub(crate) async fn search(
     number: u64,
     from: &str,
 ) -> Result<InboxSearch, Error> {
-    let page = rows.inbox(queue, from, PAGE_MESSAGES).await?;
+    let Some(page) = rows.inbox(queue, from, PAGE_MESSAGES).await? else {
+        let reason = "jobs may be on their way from another server of the store";
+        return Err(Error::Unavailable(reason.to_owned()));
+    };
     for (id, body) in &page.rows {
         if let Ok(Request::Enqueue(jobs)) = decode("a message", body)
             && jobs.iter().any(|new| new.job.id == number)
@@ -102,12 +126,8 @@ pub(crate) async fn oldest_ms(
     queue: &EntityAddress,
     handled: Option<&InboxOrigin>,
 ) -> Result<Option<u64>, Error> {
-    // A server that is down may have a message of any age. The queue must not wait for that server.
-    if !rows.has_all_servers() {
-        return Ok(Some(0));
-    }
-
-    let page = rows.inbox(queue, "", 2).await?;
+    // A server that is down may have a message of any age, and the queue must not wait for that server.
+    let Some(page) = rows.inbox(queue, "", 2).await? else { return Ok(Some(0)) };
     let mut stamps = page.rows.iter().filter_map(|(id, _)| {
         let (stamp, sender) = id.split_once('-')?;
         let stamp = u64::from_str_radix(stamp, 16).ok()?;
@@ -122,9 +142,8 @@ async fn until_arrived(
     jobs: &Jobs,
     to: &EntityAddress,
     job: u64,
-    timeout: Duration,
-) -> Result<(), Error> {
-    let deadline = deadline_after(TokioClock.now(), timeout);
+    deadline: Instant,
+) -> Result<JobArrival, Error> {
     let mut from = String::new();
     let mut pause = PAUSE_MIN;
     let mut wait = None;
@@ -132,7 +151,7 @@ async fn until_arrived(
     while TokioClock.now() < deadline {
         let request = Request::SearchInbox { job, from: from.clone() };
         match request.send(&jobs.0.entities, to, TIMEOUT).await {
-            Ok(InboxSearch::Absent) => return Ok(()),
+            Ok(InboxSearch::Absent) => return Ok(JobArrival::NotOnItsWay),
             Ok(InboxSearch::Next(id)) => {
                 from = id;
                 continue;
@@ -147,7 +166,9 @@ async fn until_arrived(
                     continue;
                 }
             }
-            Err(Error::Unavailable(_) | Error::Overloaded(_) | Error::Unknown(_)) => {}
+            Err(Error::Unavailable(_) | Error::Overloaded(_) | Error::Unknown(_)) => {
+                return Ok(JobArrival::Unknown);
+            }
             Err(error) => return Err(error),
         }
 
@@ -156,7 +177,7 @@ async fn until_arrived(
     }
 
     Err(Error::Unavailable(format!(
-        "the job {} may still be on its way to its queue, which is full or busy: try again later",
+        "the job {} may still be on its way to its queue, which is full or busy, or lacks a server of its store: try again later",
         job_id(to.id(), job)
     )))
 }

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use crate::address::ShardId;
 use crate::error::Error;
-use crate::forwarding::settle;
+use crate::forwarding::{SettledMessages, settle};
 use crate::limits::{COMMIT_ROWS_MAX, SHARDS};
 use crate::placement::directory;
 use crate::placement::table::{COPY_KEY, PlacementTable};
@@ -99,7 +99,7 @@ pub(crate) async fn copy(
     while_paused(kv, Some(chosen), async |began| {
         let earlier_kinds = table.kinds.into_keys().collect();
         fence_owners(&*source, &wait_for_owners(kv).await?, &earlier_kinds).await?;
-        Box::pin(settle(&*source, None)).await?;
+        Box::pin(settle(&*source, SettledMessages::All)).await?;
 
         let writer = FencedWriter::open(Arc::clone(&target), COPY_FENCE.to_owned()).await?;
         writer.check_complete()?;

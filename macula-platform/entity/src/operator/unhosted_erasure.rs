@@ -11,7 +11,7 @@ use crate::address::EntityAddress;
 use crate::draft::EntityDraft;
 use crate::draft::space::{EntityRemoval, RowBalance};
 use crate::error::{EntityStoreError, Error};
-use crate::forwarding::settle;
+use crate::forwarding::{SettledMessages, settle};
 use crate::limits::{MESSAGES_MAX, PAGE_ROWS, millis};
 use crate::placement::table::PlacementTable;
 use crate::rows;
@@ -47,7 +47,7 @@ pub(super) async fn erase_rows(
         record.note_keeper(keeper.id());
     }
 
-    Box::pin(settle(store, Some(address))).await?;
+    Box::pin(settle(store, SettledMessages::To(address))).await?;
     let page = read_inbox(store, address, rows::inbox(address)).await?;
     if row.is_none() && page.rows.is_empty() && !record.has_keepers() {
         return Ok(0);

@@ -132,7 +132,7 @@ use wake_queue::WakeQueue;
 
 pub(crate) use kinds::KindSettings;
 pub(crate) use messages::{ActivationId, ActorEvent, CallResponder, Input, KindReport, Output};
-pub(crate) use messages::{HandlerResult, RangePurpose};
+pub(crate) use messages::{HandlerResult, InboxRead, RangePurpose};
 pub(crate) use processes::KindProcesses;
 
 /// Cause of the failures during an outage.

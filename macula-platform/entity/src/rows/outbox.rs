@@ -24,6 +24,9 @@ use crate::store::{EntityStore, StoreCommit};
 /// Prefix of all messages on their way.
 pub(crate) const OUTBOX: &str = "outbox/";
 
+/// Maximum number of the pages that a search for the messages to one entity reads.
+const PAGES_MAX: usize = 16;
+
 /// Way from the entities of a shard to those of another partition. Its messages are in the order of their stamps.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct MessageLink {
@@ -105,31 +108,30 @@ fn outbox_key(key: &str) -> Option<String> {
     Some(format!("{}{:016x}\t{key}", link.messages(), rows::parse_stamp(key)?))
 }
 
-/// Reads the first `max` messages that are on their way to an entity, from a key of its inbox on, by those keys.
+/// Reads the messages that are on their way to an entity, by their keys in its inbox.
 ///
-/// This needs all servers, because any of them can have such a message.
+/// Returns `None` if they cannot be known now: a server is down, or a backlog waits for the entity's partition.
 pub(crate) async fn on_their_way(
     store: &dyn EntityStore,
     to: &EntityAddress,
-    from: &str,
-    max: usize,
-) -> Result<BTreeMap<String, Bytes>, EntityStoreError> {
+) -> Result<Option<BTreeMap<String, Bytes>>, EntityStoreError> {
     let mut found = BTreeMap::new();
     if store.servers().is_none() {
-        return Ok(found);
+        return Ok(Some(found));
     }
 
     let inbox = rows::inbox(to);
-    let visit = |key: &str, value: &Bytes| {
-        if let Some(key) = inbox_key(key).filter(|key| key.starts_with(&inbox) && *key >= from) {
-            found.insert(key.to_owned(), value.clone());
+    let mut scan = RowScan::of_prefix(store, &to_partition(to.shard_number())).available();
+    for _ in 0..PAGES_MAX {
+        let Some(page) = scan.next_page().await? else {
+            return Ok((!scan.is_partial()).then_some(found));
+        };
+        for (key, value) in page.rows {
+            let key = inbox_key(&key).filter(|key| key.starts_with(&inbox));
+            found.extend(key.map(|key| (key.to_owned(), value)));
         }
-        if found.len() > max {
-            found.pop_last();
-        }
-    };
-    RowScan::of_prefix(store, &to_partition(to.shard_number())).for_each(visit).await?;
-    Ok(found)
+    }
+    Ok(None)
 }
 
 #[cfg(test)]

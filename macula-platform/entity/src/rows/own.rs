@@ -12,7 +12,6 @@ use serde::Deserialize;
 use crate::address::EntityAddress;
 use crate::error::Error;
 use crate::rows::{self, outbox};
-use crate::store::servers::PartitionSet;
 use crate::store::{EntityStore, RowPage};
 
 /// Key of a row, and its new value or `None` to delete it.
@@ -159,7 +158,7 @@ impl OwnRows {
 
     /// Returns the ids and the bodies of the stored messages to the entity, from an id on. An undecodable one has no body.
     ///
-    /// The page includes the messages that are still on their way from other servers, so the read needs [all](Self::has_all_servers).
+    /// The page includes the messages that are still on their way from other servers, and is `None` if those cannot be known now.
     ///
     /// # Errors
     ///
@@ -169,7 +168,7 @@ impl OwnRows {
         of: &EntityAddress,
         from: &str,
         max: usize,
-    ) -> Result<RowPage, Error> {
+    ) -> Result<Option<RowPage>, Error> {
         #[derive(Default, Deserialize)]
         struct StoredMessageBody {
             body: Bytes,
@@ -180,7 +179,10 @@ impl OwnRows {
         let from = [&prefix, from].concat();
 
         // A message may arrive between the two reads, so the outbox is read first.
-        let on_their_way = Box::pin(outbox::on_their_way(store, of, &from, max + 1)).await?;
+        let Some(mut on_their_way) = Box::pin(outbox::on_their_way(store, of)).await? else {
+            return Ok(None);
+        };
+        let on_their_way = on_their_way.split_off(&from);
         let mut page = store.range(from, rows::end_of(&prefix), max).await?;
         page.merge(on_their_way, max);
 
@@ -188,14 +190,7 @@ impl OwnRows {
             key.drain(..prefix.len());
             *value = wire::decode::<StoredMessageBody>(value).unwrap_or_default().body;
         }
-        Ok(page)
-    }
-
-    /// Returns false while one of several servers of the store is down.
-    #[must_use]
-    pub fn has_all_servers(&self) -> bool {
-        let servers = self.store.as_ref().and_then(|store| store.servers());
-        servers.is_none_or(|servers| servers.working() == PartitionSet::ALL)
+        Ok(Some(page))
     }
 
     /// Writes a row, or deletes it.

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::error::Error;
-use crate::forwarding::settle;
+use crate::forwarding::{SettledMessages, settle};
 use crate::placement::keeper_notes::KeeperNotes;
 use crate::rows;
 use crate::rows::record::EntityRecord;
@@ -76,7 +76,7 @@ impl KeeperListCache {
         let read_at = TokioClock.since_epoch();
         let mut list = KeeperList { read_at, store: chosen, keepers: BTreeMap::new() };
         // A message may become an item meanwhile, so the messages are read first.
-        Box::pin(settle(&*store, None)).await?;
+        Box::pin(settle(&*store, SettledMessages::All)).await?;
         let messages = read_messages(system, &*store).await?;
         list.read_states(system, &*store).await?;
         for (keeper, senders) in messages {

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::account::{Accounts, KIND, address};
 use super::cluster::MemoryStore;
 use super::shelf::{Shelf, ShelfOp, run_ops};
-use crate::harness::{HostProgram, SimulatedCluster};
+use crate::harness::{ClusterSetup, HostProgram, ServerOutage, SimulatedCluster};
 use crate::runtime::EntityRuntimeInternals as _;
 use crate::{
     EncodedChange, EntityAddress, EntityBehavior, EntityRuntime, Error, LogLocation, Projection,
@@ -127,4 +127,35 @@ async fn restore_of_a_database_is_a_divergence_and_a_restart_is_none() {
         }
         until(|| cluster.divergence().contains("may be ahead of the store")).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn projection_goes_on_without_the_worker_of_the_first_shard_and_catches_up_at_its_return() {
+    let setup = ClusterSetup { workers: 2, has_one_voter: true, ..ClusterSetup::default() };
+    let mut cluster = ArchiveCluster::start(1, setup).await;
+    let places = cluster.servers.lock().places.clone();
+    let entity_at = |worker| {
+        let mut all = (0..).map(|id: u32| address(&id.to_string()));
+        all.find(|it| places[usize::from(it.shard_number())] == worker).unwrap()
+    };
+    let probe = cluster.probe.clone();
+    let has_got =
+        |entity: &EntityAddress| probe.0.lock().changes.iter().any(|it| it.entity == *entity);
+    let push = [ShelfOp::Push { count: 1, padding: 0 }];
+
+    // The worker fails before the projection has read the mark, and the next host gets no epoch of the first shard.
+    let stranded = entity_at(places[0]);
+    run_ops(&cluster.caller, stranded.clone(), 0, &push).await.unwrap();
+    cluster.servers.lock().outages.insert(places[0], ServerOutage::Silent);
+    cluster.stop(11).await;
+    cluster.add_host().await;
+    tokio::time::sleep(std::time::Duration::from_secs(20)).await;
+
+    let healthy = entity_at(places[1]);
+    run_ops(&cluster.caller, healthy.clone(), 0, &push).await.unwrap();
+    until(|| has_got(&healthy)).await;
+    assert!(!has_got(&stranded));
+
+    cluster.servers.lock().outages.clear();
+    until(|| has_got(&stranded)).await;
 }

@@ -8,6 +8,7 @@ use tokio::time::sleep;
 
 use super::account::{AccountOp, KIND, address, call, request, send};
 use super::cluster::{AccountCluster, ClusterSetup};
+use super::shelf::{ShelfOp, run_ops};
 use crate::harness::{COORDINATOR, ServerOutage};
 use crate::rows::outbox::OUTBOX;
 use crate::{Config, EntityRequest, EntityRuntimeInternals as _, Error};
@@ -232,4 +233,51 @@ async fn deletion_changes_nothing_while_a_worker_may_have_messages_for_the_entit
     assert!(matches!(refused, Err(Error::Unavailable(_))), "{refused:?}");
     assert_eq!(call(&cluster.caller, &healthy[0], AccountOp::Read).await, Ok((1, Some(1))));
     assert!(cluster.hosts[&11].runtime.obstacles().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn entity_that_deletes_itself_drops_a_message_that_is_still_on_its_way() {
+    let cluster = start(1, Config::default()).await;
+    let [other, receiver] = cluster.ids_at(2, 2).try_into().unwrap();
+    let delete = async |id| run_ops(&cluster.caller, address(id), 0, &[ShelfOp::Delete]).await;
+    // The first deletion reads the list of keepers, which forwards all messages too.
+    delete(&other).await.unwrap();
+
+    cluster.setup.faults.lock().failing = "acquire";
+    cluster.transfer(&cluster.ids_at(1, 1)[0], &receiver).await;
+    sleep(SECOND / 10).await;
+    cluster.setup.faults.lock().failing = "";
+    delete(&receiver).await.unwrap();
+
+    sleep(NOTICE_TIME).await;
+    assert_eq!((cluster.stored(&receiver).await.balance, cluster.outbox_len()), (0, 0));
+
+    // While a worker is down, a deletion would close the entity until its return.
+    cluster.stop_server(1, ServerOutage::Refusing);
+    sleep(NOTICE_TIME / 2).await;
+    assert!(matches!(delete(&other).await, Err(Error::Unavailable(_))));
+    cluster.assert_serve(std::slice::from_ref(&other)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_has_waited_for_a_worker_comes_before_a_later_expiry() {
+    // The sweep of the outbox and the check of the store have the same period, so each order of the two is tried.
+    for quarters in 0..8 {
+        let cluster = start(1, Config::default()).await;
+        let receiver = cluster.ids_at(2, 1).remove(0);
+        call(&cluster.caller, &receiver, AccountOp::Expire { delay_ms: 5_000 }).await.unwrap();
+
+        cluster.stop_server(2, ServerOutage::Refusing);
+        cluster.transfer(&cluster.ids_at(1, 1)[0], &receiver).await;
+        sleep(NOTICE_TIME + quarters * SECOND / 4).await;
+        cluster.start_servers();
+
+        sleep(NOTICE_TIME).await;
+        assert_eq!(cluster.outbox_len(), 0);
+        assert_eq!(
+            cluster.stored(&receiver).await.balance,
+            0,
+            "the message has come after the expiry"
+        );
+    }
 }

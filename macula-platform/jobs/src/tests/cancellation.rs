@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_platform_entity::{EntityRuntimeInternals as _, Error};
+use macula_platform_entity::harness::{ClusterSetup, ServerOutage};
+use macula_platform_entity::{EntityAddress, EntityRuntimeInternals as _, Error};
 use tokio::time::{sleep, timeout};
 
-use super::cluster::{HOUR, JobCluster, MS, SECOND, queue};
+use super::cluster::{HOUR, JobCluster, MS, SECOND, queue, setup};
 use super::program::{Step, Submission, Task, peak, slow, task, wall_ms};
 use crate::client::address;
 use crate::limits::CANCEL_GRACE;
@@ -228,6 +229,33 @@ async fn job_in_the_inbox_does_not_pass_for_an_ended_one() {
     let (end, ()) = tokio::join!(outcome(&cluster, &id), make_space);
     assert_eq!(end, JobOutcome::Done(String::new()));
     assert_eq!(cluster.queue.cancel(&id).await, Ok(false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_on_its_way_from_another_server_does_not_pass_for_an_ended_one() {
+    let (mut cluster, _) =
+        JobCluster::with(ClusterSetup { workers: 3, ..setup() }, keeping()).await;
+    cluster.host_orders().await;
+    let first = place(&cluster, Submission::of(task(0, &[]))).await;
+    outcome(&cluster, &first).await;
+
+    // The first message of another sender needs an epoch for its forwarding.
+    cluster.nodes.setup.faults.lock().failing = "acquire";
+    let submission = Submission { takes_id: true, ..Submission::of(task(1, &[])) };
+    let id = submission.call(&cluster.jobs, "b").await.unwrap().unwrap();
+    assert!(matches!(cluster.queue.get(&id).await, Err(Error::Unavailable(_))));
+
+    // The job is found although a third server is down.
+    let places = cluster.nodes.servers.lock().places.clone();
+    let place_of = |id| places[usize::from(EntityAddress::new("any", id).unwrap().shard_number())];
+    let third = (1..=3).find(|server| ![place_of("b"), place_of("tasks")].contains(server));
+    cluster.nodes.servers.lock().outages.insert(third.unwrap(), ServerOutage::Refusing);
+    let forward = async {
+        sleep(SECOND).await;
+        cluster.nodes.setup.faults.lock().failing = "";
+    };
+    let (end, ()) = tokio::join!(outcome(&cluster, &id), forward);
+    assert_eq!(end, JobOutcome::Done(String::new()));
 }
 
 /// Has the entity `b` cancel a job with a stamp before all others, as a clock that is behind would give it. No node hosts queues.

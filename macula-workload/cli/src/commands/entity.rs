@@ -188,7 +188,14 @@ pub(super) fn run(command: EntityCommand) -> Result<(), CommandFailure> {
         }
         EntityCommand::List { kind: Some(kind), prefix, after, max, target } => {
             let request = op::EntityList { kind, prefix, after, max: max.into() };
-            query(&target, request)?.print(&target, |page| ids(&page.ids, page.next.as_deref()))
+            query(&target, request)?.print(&target, |page| {
+                let note = if page.partial {
+                    "partial list, while a worker of Citus is down: "
+                } else {
+                    ""
+                };
+                note.to_owned() + &ids(&page.ids, page.next.as_deref())
+            })
         }
         EntityCommand::Find(args) => find(args),
         EntityCommand::Where(EntityArgs { kind, id, target }) => {
@@ -320,7 +327,11 @@ fn find(args: EntityFindArgs) -> Result<(), CommandFailure> {
 }
 
 fn found(found: &FoundEntityPage, has_rows: bool) -> String {
-    let note = if found.partial { "partial list, until the labels are checked: " } else { "" };
+    let note = if found.partial {
+        "partial list, until the labels are checked and all servers run: "
+    } else {
+        ""
+    };
     let next = found.next.as_deref();
     if !has_rows {
         return note.to_owned() + &ids(&found.ids, next);

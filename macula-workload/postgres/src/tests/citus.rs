@@ -249,7 +249,9 @@ async fn citus_renewal_fences_all_servers_also_a_coordinator_with_partitions() {
     for workers in [0, 2] {
         let cluster = CitusCluster::start(workers).unwrap();
         let port = cluster.coordinator.port();
-        let takes_shards = format!("SELECT citus_set_node_property('127.0.0.1', {port}, 'shouldhaveshards', true)");
+        let takes_shards = format!(
+            "SELECT citus_set_node_property('127.0.0.1', {port}, 'shouldhaveshards', true)"
+        );
         cluster.coordinator.sql(&takes_shards).unwrap();
         let folder = TestFolder::new();
         let store = open(&folder, &cluster).await;

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::address::{EntityAddress, SYSTEM_KIND};
 use crate::draft::EntityDraft;
 use crate::error::{EntityStoreError, Error};
-use crate::forwarding::settle;
+use crate::forwarding::{SettledMessages, settle};
 use crate::limits::millis;
 use crate::operator::stored::read_record;
 use crate::operator::unhosted::{commit_unhosted, is_unhosted, take_epoch};
@@ -135,7 +135,7 @@ async fn read_requests(
     store: &dyn EntityStore,
     keeper: &EntityAddress,
 ) -> Result<Option<(EntityRecord, Vec<String>)>, Error> {
-    Box::pin(settle(store, Some(keeper))).await?;
+    Box::pin(settle(store, SettledMessages::To(keeper))).await?;
     let inbox = RowScan::of_prefix(store, &rows::inbox(keeper));
     let page = inbox.page_rows(STEP_ROWS).first_page().await?;
     let record = read_record(store, keeper).await?;
@@ -204,7 +204,7 @@ async fn remove_notes(
     }
 
     // A message may become an item meanwhile, so the messages are read first.
-    Box::pin(settle(store, None)).await?;
+    Box::pin(settle(store, SettledMessages::All)).await?;
     let visit_message = |key: &str, row: &Bytes| {
         if let Some(keeper) = rows::parse_message(key)
             && !is_erasure(row)

@@ -16,7 +16,7 @@ use super::{absent_keepers, earlier_copy, unhosted};
 use crate::address::EntityAddress;
 use crate::client::{EntityClient, EntityRequest};
 use crate::error::Error;
-use crate::forwarding::settle;
+use crate::forwarding::{SettledMessages, settle};
 use crate::operator::stored::read_record;
 use crate::placement::table::PlacementTable;
 use crate::rows;
@@ -163,7 +163,7 @@ impl DeletionRun {
         self.runtime.check_kind_access(address.kind())?;
         let Some(store) = self.runtime.current_store().await? else { return Ok(()) };
         // A message that arrived after the deletion would create the entity again.
-        Box::pin(settle(&*store, Some(address))).await?;
+        Box::pin(settle(&*store, SettledMessages::To(address))).await?;
 
         let erased = erase(self.runtime.clone(), address.clone(), None).await;
         self.count(erased)?;

@@ -14,7 +14,7 @@ use macula_core::wire;
 
 use crate::address::{EntityAddress, SYSTEM_KIND, check_kind, check_name};
 use crate::error::Error;
-use crate::forwarding::settle;
+use crate::forwarding::{SettledMessages, settle};
 use crate::operator::stored::{kinds_in, read_record};
 use crate::operator::unknown_kinds::check_known;
 use crate::placement::keeper_notes::KeeperNote;
@@ -128,7 +128,7 @@ impl PrefixSearch {
         let table = runtime.read_table().await?;
         let Some((marker, _)) = &table.marker else { return Ok(None) };
         let store = runtime.0.parts.stores.open_marked(marker).await?;
-        Box::pin(settle(&*store, None)).await?;
+        Box::pin(settle(&*store, SettledMessages::All)).await?;
         let kinds = selection.find_kinds(&*store, &table).await?;
         let prefix = selection.prefix.clone();
 

@@ -4,7 +4,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 
 use crate::address::EntityAddress;
 use crate::error::Error;
-use crate::forwarding::settle;
+use crate::forwarding::{SettledMessages, settle};
 use crate::limits::millis;
 use crate::operator::stored::read_record;
 use crate::operator::unhosted::{is_unhosted, take_epoch};
@@ -29,7 +29,7 @@ pub(super) async fn complete(
     if record.has_content() {
         return Ok(());
     }
-    Box::pin(settle(&*store, Some(address))).await?;
+    Box::pin(settle(&*store, SettledMessages::To(address))).await?;
     let has_messages = RowScan::of_prefix(&*store, &rows::inbox(address)).has_rows().await?;
     let now_ms = millis(TokioClock.since_epoch());
     let is_due = record.deletion_due_ms().is_some_and(|due_ms| due_ms <= now_ms);

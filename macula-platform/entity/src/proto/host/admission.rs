@@ -104,7 +104,7 @@ impl ShardHost {
             );
             return Some(Response::Refused(Error::Unavailable(reason)));
         }
-        if let Some(refusal) = self.refuse_beside_outage(&attempt.to) {
+        if let Some(refusal) = self.refuse_beside_outage(attempt) {
             return Some(refusal);
         }
         if self.calls.used() < OPEN_CALLS_MIN || !attempt.can_be_deferred() {
@@ -121,16 +121,19 @@ impl ShardHost {
         Some(Response::Retry { reason: reason.to_owned(), may_have_run: false })
     }
 
-    /// Refuses a call whose server is down, once half of a limit is used. The other half is for the servers that work.
-    fn refuse_beside_outage(&self, address: &EntityAddress) -> Option<Response> {
+    /// Refuses a call whose server is down, if its wait could keep out those for the servers that work.
+    fn refuse_beside_outage(&self, attempt: &CallAttempt) -> Option<Response> {
+        let address = &attempt.to;
         let failure = self.servers.failure_of(address.shard())?;
+
         let is_crowded = self.calls.used() >= self.config.calls_max / 2
             || self.occupancy.busy_count() >= self.config.entities_max / 2;
-        is_crowded.then(|| {
-            Response::Refused(Error::Unavailable(format!(
-                "the rows of {address} cannot be reached, and many calls wait already: {failure}"
-            )))
-        })
+        // A node has few reads of followers in flight, and repeats them by itself.
+        if !is_crowded && attempt.follower.is_none() {
+            return None;
+        }
+        let reason = format!("the rows of {address} cannot be reached: {failure}");
+        Some(Response::Refused(Error::Unavailable(reason)))
     }
 
     /// Responds with the entities whose handlers wait for this one.

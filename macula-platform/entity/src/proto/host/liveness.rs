@@ -51,9 +51,7 @@ fn read_in(output: &Output) -> Option<(u64, Awaited)> {
 
 const fn read_for(purpose: &RangePurpose) -> Option<(u64, Awaited)> {
     match purpose {
-        RangePurpose::Inbox(id) | RangePurpose::ClosedInbox(id) => {
-            Some((id.number, Awaited::Inbox))
-        }
+        RangePurpose::Inbox(id, _) => Some((id.number, Awaited::Inbox)),
         RangePurpose::Reply(id, _) => Some((id.number, Awaited::ReplyRow)),
         RangePurpose::Upkeep(id, _) => Some((id.number, Awaited::Upkeep)),
         RangePurpose::Dues { .. } | RangePurpose::Inboxes(_) => None,

@@ -57,13 +57,22 @@ pub(crate) enum ActorEvent {
     Gone,
 }
 
+/// Messages on their way from other servers that have to arrive before the read of an inbox.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum InboxRead {
+    /// None, because their arrival causes another read.
+    Usual,
+    /// Those on the servers that work, because they may be older than a reminder or an expiry that is overdue.
+    BeforeLateTimer,
+    /// All, because a deletion has closed the entity, and has to drop them.
+    OfClosedEntity,
+}
+
 /// Reason for reading a range of rows.
 #[derive(Debug)]
 pub(crate) enum RangePurpose {
     /// Messages of one entity.
-    Inbox(ActivationId),
-    /// Messages of an entity that a deletion has closed. Those on their way from other servers have to arrive first.
-    ClosedInbox(ActivationId),
+    Inbox(ActivationId, InboxRead),
     /// Times at which the entities of a shard have work.
     Dues { shard: ShardId, epoch: u64 },
     /// Entities of a kind that have messages.
@@ -186,9 +195,7 @@ impl Output {
     pub(super) fn range_of(rows_max: usize, purpose: RangePurpose, from: Option<String>) -> Self {
         let all = |prefix: String| (rows::end_of(&prefix), prefix);
         let (to, first) = match &purpose {
-            RangePurpose::Inbox(id) | RangePurpose::ClosedInbox(id) => {
-                all(rows::inbox(&id.address))
-            }
+            RangePurpose::Inbox(id, _) => all(rows::inbox(&id.address)),
             RangePurpose::Dues { shard, .. } => all(rows::dues(shard)),
             RangePurpose::Inboxes(kind) => all(rows::kind_inboxes(kind)),
             RangePurpose::Reply(_, key) => (rows::after(key), key.clone()),

@@ -12,7 +12,7 @@ use super::awaited::{Awaited, Step};
 use super::calls::{ParkedCall, ParkedReply};
 use super::entity_commits::WaitingReply;
 use super::entity_upkeep::UpkeepTarget;
-use super::messages::{ActivationId, Output, RangePurpose};
+use super::messages::{ActivationId, InboxRead, Output, RangePurpose};
 use super::occupancy::EntityUse;
 use super::runner::ActorPhase;
 use super::wake_queue::WakePhase;
@@ -26,6 +26,9 @@ use crate::wire::Response;
 
 /// Reason for the end of an idle entity.
 pub(super) const LEFT_MEMORY: &str = "the entity has left memory";
+
+/// Delay from which a timer may have waited for an outage, as may the messages to its entity.
+const LATE_TIMER_MS: u64 = 1_000;
 
 /// Place of an entity after its step.
 enum StepEnd {
@@ -211,11 +214,7 @@ impl ShardHost {
         activation.inbox.begin_read(wall_ms);
         let is_batched = id.address.class().batches_messages();
         let rows_max = if is_batched { BATCHED_INBOX_ROWS } else { PAGE_ROWS };
-        let purpose = if activation.record().is_closed() {
-            RangePurpose::ClosedInbox(id.clone())
-        } else {
-            RangePurpose::Inbox(id.clone())
-        };
+        let purpose = RangePurpose::Inbox(id.clone(), inbox_read(&id.address, activation, wall_ms));
         self.outputs.push_back(Output::range_of(rows_max, purpose, None));
     }
 
@@ -344,5 +343,20 @@ impl ShardHost {
         } else {
             format!("{address} was busy with earlier requests")
         }
+    }
+}
+
+fn inbox_read(address: &EntityAddress, activation: &Activation, wall_ms: u64) -> InboxRead {
+    let record = activation.record();
+    if record.is_closed() {
+        return InboxRead::OfClosedEntity;
+    }
+
+    // A keeper takes its items in any order with its timers.
+    let is_late = |due_ms: u64| due_ms.saturating_add(LATE_TIMER_MS) < wall_ms;
+    if !address.is_keeper() && record.deadlines_ms().any(is_late) {
+        InboxRead::BeforeLateTimer
+    } else {
+        InboxRead::Usual
     }
 }

@@ -91,7 +91,7 @@ impl ShardHost {
         result: Result<RowPage, EntityStoreError>,
     ) {
         match purpose {
-            RangePurpose::Inbox(id) | RangePurpose::ClosedInbox(id) => {
+            RangePurpose::Inbox(id, _) => {
                 self.on_inbox(now, &id, result);
             }
             RangePurpose::Reply(id, _) => self.on_reply_row(now, &id, result),

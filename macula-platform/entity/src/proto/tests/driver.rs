@@ -13,6 +13,7 @@ use macula_core::wire;
 use crate::StoreServerId;
 use crate::address::ShardId;
 use crate::limits::RETRY_BACKOFF;
+use crate::proto::host::InboxRead;
 use crate::proto::host::invariants::FirstViolation;
 use crate::proto::host::{
     ActivationId, ActorEvent, CallResponder, Input, KindReport, KindSettings, Output, RangePurpose,
@@ -212,7 +213,10 @@ impl HostDriver {
         let row =
             |at: &u64| (rows::message(&address(id), at * 1_000, &address("b")), value.clone());
         let page = RowPage { rows: sent_ms.iter().map(row).collect(), has_more };
-        self.handle(Input::Range(RangePurpose::Inbox(self.activations[id].clone()), Ok(page)))
+        self.handle(Input::Range(
+            RangePurpose::Inbox(self.activations[id].clone(), InboxRead::Usual),
+            Ok(page),
+        ))
     }
 
     /// Returns the outputs for a reminder or an expiry that is due after a span, with no earlier message.
@@ -348,7 +352,7 @@ impl HostDriver {
             Output::Range { purpose, from, to, .. } => {
                 self.last_range = (from, to);
                 match purpose {
-                    RangePurpose::Inbox(id) | RangePurpose::ClosedInbox(id) => {
+                    RangePurpose::Inbox(id, _) => {
                         format!("inbox {}", id.address.id())
                     }
                     RangePurpose::Dues { shard, .. } => format!("scan {}", self.shards[&shard]),

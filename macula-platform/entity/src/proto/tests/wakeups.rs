@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::driver::{HostDriver, KIND, START_MS, address, shard};
+use crate::proto::host::InboxRead;
 use crate::proto::host::{Input, RangePurpose};
 use crate::{RowPage, rows};
 
@@ -67,7 +68,7 @@ fn host_deletes_due_row_of_missing_record() {
 fn undecodable_message_is_reported_and_blocks_no_call() {
     let mut host = HostDriver::notified();
     let key = rows::message(&address("a"), START_MS * 1_000, &address("b"));
-    let inbox = RangePurpose::Inbox(host.activations["a"].clone());
+    let inbox = RangePurpose::Inbox(host.activations["a"].clone(), InboxRead::Usual);
     assert_eq!(host.handle(Input::Range(inbox, Ok(page(&key, false)))), "problem a, commit");
     let problem = &host.last_problem;
     assert!(

@@ -181,6 +181,9 @@ pub struct EntityIdPage {
     pub ids: Vec<String>,
     /// Value of `after` for the next page; null on the last page.
     pub next: Option<String>,
+    /// True if entities may be missing, because a worker of Citus is down.
+    #[serde(default)]
+    pub partial: bool,
 }
 
 impl Handler for EntityList {
@@ -190,7 +193,7 @@ impl Handler for EntityList {
             .entities
             .list(&self.kind, &self.prefix, self.after.as_deref(), self.max)
             .await?;
-        Ok(EntityIdPage { ids: page.ids, next: page.next })
+        Ok(EntityIdPage { ids: page.ids, next: page.next, partial: page.is_partial })
     }
 
     fn resources(&self) -> Vec<DataResource<'_>> {
@@ -234,7 +237,7 @@ pub struct FoundEntityPage {
     pub ids: Vec<String>,
     /// Value of `after` for the next page; null on the last page.
     pub next: Option<String>,
-    /// True if entities may be missing or wrong, because the label is new or has changed, or the kind has no host.
+    /// True if entities may be missing or wrong, because the label is new or has changed, the kind has no host, or a worker of Citus is down.
     pub partial: bool,
     /// Only if the request asks for rows.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -343,7 +343,7 @@ macula_core::settings! {
         /// File with the authorities, in PEM, that may have issued the certificate of the database server. "none":
         /// those of the system. `sslrootcert` in the URL overrides this key.
         pub postgres_ca_file: Option<PathBuf> = None;
-        /// Maximum number of connections of this node to the database.
+        /// Maximum number of connections of this node to the database, and to each worker of Citus.
         pub postgres_connections_max: usize = 12, 1..=1_000;
         /// All other settings.
         pub settings: entity::Config = entity::Config::default();

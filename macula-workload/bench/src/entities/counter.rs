@@ -57,7 +57,7 @@ impl<const IS_HOT: bool> Request<BenchCounter<IS_HOT>> for Work {
             cx.remind("tomorrow", Duration::from_secs(86_400), &Self::Write)?;
         }
         if let Self::WriteAndTell(receiver) = self {
-            cx.tell(receiver.to_string(), &Self::Write)?;
+            cx.tell::<BenchCounter<IS_HOT>>(&receiver.to_string(), &Self::Write)?;
         }
         Ok(counter.writes)
     }

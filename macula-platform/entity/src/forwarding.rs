@@ -3,7 +3,7 @@
 //! A *round* takes these steps for some links, whose senders share a server, as do their receivers:
 //!
 //! 1. Take an epoch of each link's fence, and read its *receipt*. A node keeps both for later rounds.
-//! 2. Read the first messages of each link.
+//! 2. Read the first messages of each link. One read covers all links, unless the outbox has a backlog.
 //! 3. At the receivers' server, commit the messages that are not in the receipt, and the new receipt, under that epoch.
 //! 4. At the senders' server, delete all messages that were read.
 //!
@@ -35,7 +35,7 @@ use crate::rows;
 use crate::rows::outbox::{self, MessageLink, OUTBOX};
 use crate::rows::record::MessageRow;
 use crate::store::scan::RowScan;
-use crate::store::{EntityStore, StoreCommit};
+use crate::store::{EntityStore, RowPage, StoreCommit, keys};
 
 /// Maximum number of links in a round.
 pub(crate) const ROUND_LINKS_MAX: usize = 64;
@@ -111,16 +111,15 @@ impl MessageForwarder {
         links: &[MessageLink],
         notify: &DeliveryNotice<'_>,
     ) -> Result<Vec<MessageLink>, EntityStoreError> {
-        let mut sessions = self.take_sessions(store, links).await?.into_iter().peekable();
+        let mut unread = self.take_sessions(store, links).await?;
         let rows_max =
             if store.takes_wide_commits() { WIDE_COMMIT_ROWS_MAX } else { COMMIT_ROWS_MAX };
 
         let mut unfinished = Vec::new();
         let mut batch = Vec::new();
-        while sessions.peek().is_some() {
-            let reads = sessions.by_ref().take(READS_MAX);
-            let reads: Vec<_> = reads.map(|(link, it)| LinkPage::read(store, link, it)).collect();
-            for page in try_join_all(reads).await? {
+        let mut pages = LinkPage::read_together(store, &mut unread).await?;
+        loop {
+            for page in pages {
                 if page.has_more && !page.messages.is_empty() {
                     unfinished.push(page.link.clone());
                 }
@@ -129,6 +128,13 @@ impl MessageForwarder {
                 }
                 batch.push(page);
             }
+            if unread.is_empty() {
+                break;
+            }
+
+            let next = unread.drain(..unread.len().min(READS_MAX));
+            let reads: Vec<_> = next.map(|(link, it)| LinkPage::read(store, link, it)).collect();
+            pages = try_join_all(reads).await?;
         }
         self.move_messages(store, batch, notify).await?;
         Ok(unfinished)
@@ -212,25 +218,60 @@ impl MessageForwarder {
 }
 
 impl LinkPage {
+    /// Reads one page of the outbox, and takes the links that it covers whole out of `unread`.
+    async fn read_together(
+        store: &dyn EntityStore,
+        unread: &mut Vec<(MessageLink, LinkSession)>,
+    ) -> Result<Vec<Self>, EntityStoreError> {
+        let prefixes: BTreeSet<_> = unread.iter().map(|(link, _)| link.messages()).collect();
+        let (Some(first), Some(last)) = (prefixes.first(), prefixes.last()) else {
+            return Ok(Vec::new());
+        };
+        let senders = unread.iter().map(|(link, _)| link.sender.number).collect();
+        let scan = RowScan::between(store, first.clone(), keys::end_of(last)).within(senders);
+        let read = scan.first_page().await?;
+
+        let next_key = read.next_key();
+        let is_covered = |link: &MessageLink| {
+            next_key.as_ref().is_none_or(|next| keys::end_of(&link.messages()) <= *next)
+        };
+        let mut by_link = BTreeMap::<_, RowPage>::new();
+        for (key, value) in read.rows {
+            if let Some(link) = MessageLink::of_key(&key) {
+                by_link.entry(link).or_default().rows.push((key, value));
+            }
+        }
+
+        let covered = unread.extract_if(.., |(link, _)| is_covered(link));
+        let pages = covered.map(|(link, session)| {
+            let read = by_link.remove(&link).unwrap_or_default();
+            Self::new(link, session, read)
+        });
+        Ok(pages.collect())
+    }
+
     async fn read(
         store: &dyn EntityStore,
         link: MessageLink,
         session: LinkSession,
     ) -> Result<Self, EntityStoreError> {
         let scan = RowScan::of_prefix(store, &link.messages()).page_rows(LINK_MESSAGES_MAX);
-        let read = scan.first_page().await?;
+        Ok(Self::new(link, session, scan.first_page().await?))
+    }
 
+    /// Returns as many of the first messages of a link as a round takes.
+    fn new(link: MessageLink, session: LinkSession, read: RowPage) -> Self {
         let mut page = Self { link, session, messages: Vec::new(), has_more: read.has_more };
         let mut len = 0;
         for (key, value) in read.rows {
-            if len >= LINK_LEN_MAX {
+            if len >= LINK_LEN_MAX || page.messages.len() == LINK_MESSAGES_MAX {
                 page.has_more = true;
                 break;
             }
             len += key.len() + value.len();
             page.messages.push((key, value));
         }
-        Ok(page)
+        page
     }
 
     /// Adds the messages that were not delivered yet to a commit, with the receipt and the fence.

@@ -139,6 +139,44 @@ async fn work_for_a_dead_worker_waits_and_goes_on_at_its_return() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn messages_of_many_links_share_their_reads() {
+    let cluster = start(1, Config::default()).await;
+    let senders = cluster.ids_at(1, 40);
+    let receivers = cluster.ids_at(2, 40);
+    cluster.assert_serve(&senders).await;
+
+    cluster.rates.lock().ranges = Some(Vec::new());
+    let transfers = senders.iter().zip(&receivers).map(|(from, to)| cluster.transfer(from, to));
+    futures_util::future::join_all(transfers).await;
+    sleep(SECOND / 10).await;
+    assert_eq!(cluster.outbox_len(), 0);
+
+    let ranges = cluster.rates.lock().ranges.take().unwrap();
+    let reads = ranges.iter().filter(|from| from.starts_with(OUTBOX)).count();
+    assert!((1..10).contains(&reads), "{reads} reads of the outbox");
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_several_pages_arrives_once_and_in_order() {
+    let cluster = start(1, Config::default()).await;
+    let senders = cluster.ids_at(1, 7);
+    let receiver = cluster.ids_at(2, 1).remove(0);
+
+    // The first page of the outbox ends within a link.
+    cluster.stop_server(2, ServerOutage::Refusing);
+    for sender in &senders {
+        for _ in 0..110 {
+            cluster.transfer(sender, &receiver).await;
+        }
+    }
+    cluster.start_servers();
+    sleep(NOTICE_TIME).await;
+
+    let received = cluster.stored(&receiver).await;
+    assert_eq!((received.balance, received.violations), (770, Vec::new()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn entities_and_their_messages_go_on_without_the_coordinator() {
     let cluster = start(2, Config::default()).await;
     let senders = cluster.ids_at(1, 10);

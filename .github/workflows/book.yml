@@ -14,7 +14,7 @@ concurrency:
   group: book
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   build:

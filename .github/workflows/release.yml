@@ -10,7 +10,7 @@ permissions:
   contents: read
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
   # Projects of `macula new` depend on this commit.
   BUILT_FROM_GIT_URL: ${{ github.server_url }}/${{ github.repository }}
   BUILT_FROM_GIT_COMMIT: ${{ github.sha }}

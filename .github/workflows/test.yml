@@ -16,7 +16,7 @@ concurrency:
 env:
   CARGO_INCREMENTAL: "0"
   INSTA_UPDATE: "no"
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   linux:
@@ -28,7 +28,7 @@ jobs:
     timeout-minutes: 120
     # `.ci/run` installs packages of Debian 12, and some tests create network namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v7
@@ -37,6 +37,9 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: .ci/run
       - run: .ci/extended
       - run: .ci/campaigns

@@ -3,7 +3,7 @@
 # A folder of the host in its place has to belong to the user of the image: chown 65532:65532 FOLDER
 #
 # No test builds or runs this image. tests/tests/tidy/packaging.rs checks this file and .dockerignore as texts.
-FROM rust:1.95-trixie AS build
+FROM rust:1.100-trixie AS build
 WORKDIR /source
 COPY . .
 RUN cargo build --release --locked --bin macula && mkdir /empty

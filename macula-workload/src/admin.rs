@@ -5,18 +5,10 @@
 //! if the request is invalid, or `{"error": ".."}` with a further line `{"code": ".."}`.
 
 #[doc(inline)]
-#[expect(
-    clippy::module_name_repetitions,
-    reason = "the configuration uses the name by itself"
-)]
 pub use macula_workload_operations::admin::{AdminScope, AdminToken, AnonymousReads};
 
 // Client of the socket, for the `macula` command.
 #[doc(hidden)]
-#[expect(
-    clippy::module_name_repetitions,
-    reason = "`Request` is the name of its earlier form"
-)]
 pub use macula_workload_operations::admin::{
     AdminRequest, AnyValue, CrdtUpdate, Error, ExactValue, Operation, SOCKET, UnaryOperation,
     WITHIN_MAX, nodes, op, txn,

@@ -1,10 +1,5 @@
 //! The parts of the other crates that programs use, module by module.
 
-#![expect(
-    clippy::module_name_repetitions,
-    reason = "the items keep the names that they have in their crates"
-)]
-
 pub mod access;
 pub mod actor;
 pub mod bootstrap;

@@ -32,7 +32,6 @@
 //!
 //! An entity [enqueues](crate::entity::EntityContext::enqueue) with its commit, and can get the result. Operations on jobs
 //! fail with [`Error`], and a handler with [`JobError`]. `docs/jobs.md` in the manual has the guarantees.
-#![expect(clippy::module_name_repetitions, reason = "the items are used by their names alone")]
 
 #[cfg(test)]
 mod tests;

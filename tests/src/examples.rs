@@ -1,7 +1,5 @@
 //! The built programs of `examples/`, for the tests that run them.
 
-#![expect(clippy::unwrap_used, reason = "only tests use it")]
-
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Once;

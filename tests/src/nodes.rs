@@ -3,12 +3,7 @@
 //!
 //! A test that needs a whole cluster, and no control of each start, uses [`macula_workload::test::LocalMesh`].
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::missing_panics_doc,
-    reason = "a failure of the harness fails the test"
-)]
+#![expect(clippy::missing_panics_doc, reason = "a failure of the harness fails the test")]
 
 pub mod trees;
 mod wait;

@@ -18,7 +18,6 @@ pub fn test_name() -> String {
 ///
 /// If the test fails there.
 #[must_use]
-#[expect(clippy::expect_used, reason = "a test may panic")]
 pub fn ran_alone() -> bool {
     if std::env::var_os(ALONE).is_some() {
         return false;

@@ -70,7 +70,6 @@ pub fn find(
 /// # Panics
 ///
 /// If none does.
-#[expect(clippy::panic, reason = "a harness that misses a planted bug has failed its test")]
 pub fn must_find(
     seeds: Range<u64>,
     bug: impl Debug,

@@ -1,7 +1,5 @@
 //! The source files of this project, for tests of its rules.
 
-#![expect(clippy::unwrap_used, reason = "only tests use it")]
-
 use std::path::{Path, PathBuf};
 
 pub mod imports;

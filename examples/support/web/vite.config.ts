@@ -7,7 +7,7 @@ const client = fileURLToPath(new URL("../../../macula-workload/clients/typescrip
 export default defineConfig({
   resolve: {
     alias: { "macula-client/react": `${client}/react.ts`, "macula-client": `${client}/index.ts` },
-    dedupe: ["react", "prettier", "json-schema-to-typescript"],
+    dedupe: ["react", "json-schema-to-typescript"],
   },
   // `page.rs` serves the files by these names, so each build replaces the files of the one before.
   build: {

@@ -3,7 +3,8 @@
 use syn::{Attribute, Ident, ImplItemFn, Path, Result, ReturnType, Visibility};
 
 use crate::method::{
-    MethodArgument, RequestField, borrows_self, hook_parameters, refuse, segment_named, select,
+    MethodArgument, RequestField, borrows_self, hook_parameters, is_unsafe, refuse, segment_named,
+    select,
 };
 
 /// Function with `#[start]` or `#[stop]`.
@@ -47,7 +48,7 @@ impl ActorHooks {
 
         let signature = &item.sig;
         let parameters = hook_parameters(signature, state)?;
-        let mistake = if !signature.generics.params.is_empty() || signature.unsafety.is_some() {
+        let mistake = if !signature.generics.params.is_empty() || is_unsafe(signature) {
             Some("a start or a stop cannot be generic or `unsafe`")
         } else if parameters.later_reply.is_some() {
             Some("a start or a stop has no caller: remove the `Responder`")

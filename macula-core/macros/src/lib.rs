@@ -140,7 +140,7 @@ fn expand(
 
 /// Returns the type of the state.
 fn state_of(block: &ItemImpl, kind: BlockKind) -> Result<Path> {
-    if let Some((_, name, _)) = &block.trait_ {
+    if let Some((name, _)) = &block.trait_ {
         return method::refuse(
             name,
             &format!("put `{}` on an `impl` block without a trait", kind.attribute()),

@@ -7,8 +7,8 @@ use syn::ext::IdentExt as _;
 use syn::visit_mut::{self, VisitMut};
 use syn::{
     Attribute, Error, Expr, FnArg, GenericArgument, Ident, ImplItemFn, LitStr, Pat, PatType, Path,
-    PathArguments, PathSegment, Result, ReturnType, Signature, Token, Type, Visibility,
-    parse_quote,
+    PathArguments, PathSegment, ReceiverKind, Result, ReturnType, Safety, Signature, Token, Type,
+    Visibility, parse_quote,
 };
 
 use crate::options::{BlockKind, MethodOptions};
@@ -269,15 +269,35 @@ pub(crate) fn segment_named<'a>(ty: &'a Type, name: &str) -> Option<&'a PathSegm
     ty.path.segments.last().filter(|last| last.ident == name)
 }
 
+/// Reference through which a method takes `self`.
+#[derive(PartialEq, Eq)]
+enum SelfBorrow {
+    Shared,
+    Mutable,
+}
+
+/// Reads both `&self` and `self: &Self`.
+fn self_borrow(signature: &Signature) -> Option<SelfBorrow> {
+    let mutability = match &signature.receiver()?.kind {
+        ReceiverKind::Reference(_, _, mutability) => mutability,
+        ReceiverKind::Typed(_, ty) if let Type::Reference(to) = &**ty => &to.mutability,
+        _ => return None,
+    };
+    Some(if mutability.is_some() { SelfBorrow::Mutable } else { SelfBorrow::Shared })
+}
+
 fn takes_shared_self(signature: &Signature) -> bool {
-    let receiver = signature.receiver().map(|receiver| &*receiver.ty);
-    matches!(receiver, Some(Type::Reference(to)) if to.mutability.is_none())
+    self_borrow(signature) == Some(SelfBorrow::Shared)
+}
+
+pub(crate) fn is_unsafe(signature: &Signature) -> bool {
+    matches!(signature.safety, Safety::Unsafe(_))
 }
 
 fn check_signature(signature: &Signature, kind: BlockKind) -> Result<()> {
     let text = if signature.asyncness.is_none() {
         "a request is an `async fn`"
-    } else if signature.unsafety.is_some() {
+    } else if is_unsafe(signature) {
         "a request cannot be `unsafe`"
     } else if signature.receiver().is_none() && kind == BlockKind::Actor {
         "a request takes `&mut self` or `&self`: mark the function that creates the state with `#[start]`, and put other async functions into another `impl` block"
@@ -294,7 +314,7 @@ fn check_signature(signature: &Signature, kind: BlockKind) -> Result<()> {
 }
 
 pub(crate) fn borrows_self(signature: &Signature) -> bool {
-    signature.receiver().is_some_and(|receiver| matches!(*receiver.ty, Type::Reference(_)))
+    self_borrow(signature).is_some()
 }
 
 /// Reads the parameters of an actor's start or stop.
@@ -478,7 +498,7 @@ impl VisitMut for TypeResolver<'_> {
             }
             Type::ImplTrait(_) => "requests and replies are decoded: name the type",
             // The parameters of a function may borrow.
-            Type::BareFn(_) | Type::TraitObject(_) if is_actor => {
+            Type::FnPtr(_) | Type::TraitObject(_) if is_actor => {
                 return SelfResolver(self.state).visit_type_mut(ty);
             }
             Type::Path(named)

@@ -6,7 +6,7 @@
 use pkcs8::pkcs5::pbes2::{Kdf, Parameters};
 use pkcs8::pkcs5::scrypt;
 use pkcs8::spki::der::pem::LineEnding;
-use pkcs8::{EncryptedPrivateKeyInfo, PrivateKeyInfo};
+use pkcs8::{EncryptedPrivateKeyInfoRef, PrivateKeyInfoRef};
 use zeroize::Zeroizing;
 
 use super::keypair::{ENCRYPTED_LABEL, InvalidKey, Keypair, NoEntropy, pem_section};
@@ -67,12 +67,13 @@ impl Keypair {
         for random in [&mut salt, &mut iv] {
             getrandom::fill(random).map_err(|error| NoEntropy(error.to_string()))?;
         }
-        let cost = scrypt::Params::new(SCRYPT_LOG_N, SCRYPT_R, SCRYPT_P, 32)
+        let cost = scrypt::Params::new(SCRYPT_LOG_N, SCRYPT_R, SCRYPT_P)
             .map_err(|error| EncryptKeyError::Library(error.to_string()))?;
-        let scheme = Parameters::scrypt_aes256cbc(cost, &salt, &iv).map_err(pkcs8::Error::from)?;
+        let scheme =
+            Parameters::generate_scrypt_aes256cbc(cost, &salt, iv).map_err(pkcs8::Error::from)?;
 
         let der = self.to_pkcs8_der();
-        let key = PrivateKeyInfo::try_from(der.as_slice())?;
+        let key = PrivateKeyInfoRef::try_from(der.as_slice())?;
         let encrypted = key.encrypt_with_params(scheme, passphrase)?;
         Ok(encrypted.to_pem(ENCRYPTED_LABEL, LineEnding::LF).map_err(pkcs8::Error::from)?)
     }
@@ -84,7 +85,7 @@ impl Keypair {
     /// [`InvalidKey::Passphrase`] if the passphrase is wrong, or another [`InvalidKey`].
     pub fn from_encrypted_pem(text: &str, passphrase: &str) -> Result<Self, InvalidKey> {
         let der = pem_section(text, ENCRYPTED_LABEL).ok_or(InvalidKey::Form)?;
-        let encrypted = EncryptedPrivateKeyInfo::try_from(der.as_slice())
+        let encrypted = EncryptedPrivateKeyInfoRef::try_from(der.as_slice())
             .ok()
             .filter(is_affordable)
             .ok_or(InvalidKey::Encryption)?;
@@ -101,7 +102,7 @@ pub fn is_encrypted(text: &str) -> bool {
 }
 
 /// Returns true if the decryption of a key is supported, and its cost is within the limits.
-fn is_affordable(key: &EncryptedPrivateKeyInfo<'_>) -> bool {
+fn is_affordable(key: &EncryptedPrivateKeyInfoRef<'_>) -> bool {
     match key.encryption_algorithm.pbes2().map(|scheme| &scheme.kdf) {
         Some(Kdf::Scrypt(cost)) => {
             let blocks = cost.cost_parameter.saturating_mul(cost.block_size.into());

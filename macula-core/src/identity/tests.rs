@@ -443,7 +443,7 @@ fn debug_of_authority_shows_only_realm() {
 
 #[test]
 fn identity_errors_keep_reason_of_library() {
-    let (issue, encrypt) = (rcgen::Error::InvalidCrlNextUpdate, pkcs8::Error::KeyMalformed);
+    let (issue, encrypt) = (rcgen::Error::InvalidCrlNextUpdate, pkcs8::Error::ParametersMalformed);
     let expected = format!("cannot create the certificate or list: {issue}");
     assert_eq!(IssueError::from(issue).to_string(), expected);
     let expected = format!("cannot encrypt the key: {encrypt}");

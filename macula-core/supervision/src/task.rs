@@ -218,7 +218,6 @@ where
     }
 
     /// Returns a stream of what [`next`](Self::next) returns.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<F::Output, ExitReason>>
     where
         I: Send + 'static,

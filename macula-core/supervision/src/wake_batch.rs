@@ -101,7 +101,7 @@ struct CollectedWakes {
     /// Runtime of the first wake-up.
     other: Option<Handle>,
     /// Without load, a poll has one wake-up at most.
-    wakes: SmallVec<[Box<dyn FnOnce() + Send>; 1]>,
+    wakes: SmallVec<Box<dyn FnOnce() + Send>, 1>,
 }
 
 impl CollectedWakes {

@@ -27,7 +27,6 @@ pub mod validation;
 pub mod wire;
 
 pub use actor::{DhtParts, worker};
-#[expect(clippy::module_name_repetitions, reason = "`Entry` is that of a map of the store")]
 pub use client::{Dht, DhtEntry};
 #[doc(hidden)]
 pub use client::{DhtEntryInternals, DhtInternals};

@@ -27,8 +27,4 @@ pub use client::Nat;
 pub use client::NatInternals;
 pub use config::Config;
 pub use session::NatService;
-#[expect(
-    clippy::module_name_repetitions,
-    reason = "`Kind` would not say what it is the kind of"
-)]
 pub use status::{NatKind, PathKind, PeerPath, Reachability, RelayReason};

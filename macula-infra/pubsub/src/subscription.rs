@@ -74,7 +74,6 @@ impl Subscription {
     ///
     /// A message is acknowledged when the stream is polled for the next one, also outside of queue groups. So an adapter
     /// that reads ahead acknowledges early, and a dropped stream gives back its last message.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Event> {
         let events = stream::unfold(self, |mut subscription| async {
             let mut event = subscription.next_unacknowledged().await?;

@@ -168,7 +168,7 @@ impl ConnectionCounters {
     pub(super) fn add_connection(&self, address: IpAddr) -> Option<ConnectionPermit> {
         let ConnectionCountersInner { limits, connections, .. } = &*self.0;
         let one_more = |count: usize| (count < limits.connections_max).then_some(count + 1);
-        connections.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        connections.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
 
         let mut count = self.0.connections_by_address.entry(address).or_default();
         if *count >= limits.connections_per_address_max {

@@ -572,7 +572,6 @@ impl KeySubscription {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, ChangeEvent> {
         let events = stream::unfold(self, |mut subscription| async {
             Some((subscription.next().await?, subscription))

@@ -154,7 +154,6 @@ impl<T: DeserializeOwned + 'static> OutputFollower<T> {
     }
 
     /// Returns a stream of the events, which ends with the job or after the first error.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<OutputEvent<T>, Error>> {
         let next = |mut all: Self| async { Ok(all.next().await?.map(|event| (event, all))) };
         Box::pin(stream::try_unfold(self, next).fuse())

@@ -89,7 +89,7 @@ impl GenerationTable {
         }
 
         file.write(0, &checksummed::seal_bytes(FILE.as_bytes(), &body))?;
-        file.sync_data()
+        Ok(file.sync_data()?)
     }
 }
 

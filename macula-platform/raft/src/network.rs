@@ -258,6 +258,7 @@ impl RaftNetworkFactory<Types> for RaftPeerClientFactory {
 type RaftRpcError = RPCError<MemberId, EmptyNode, RaftError<MemberId>>;
 type RaftRpcResult<T> = Result<T, RaftRpcError>;
 
+#[expect(clippy::result_large_err, reason = "openraft takes this type of error")]
 impl RaftPeerClient {
     /// Sends a request. Two round trips and the allowance for stalls are added to the timeout.
     pub(super) async fn request(

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use macula_platform_storage::checksummed::{self, Damage};
 use macula_platform_storage::media::{DatabaseFile, FACTS, Facts, FileStorage, StoreError};
 use parking_lot::Mutex;
-use redb::TableDefinition;
+use redb::{ReadableTable as _, TableDefinition};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -163,7 +163,7 @@ impl SnapshotReader {
         let key = (self.used.number, at);
         let what = || format!("chunk {at} of snapshot {}", self.used.number);
         self.used.snapshots.0.store.read(|read| {
-            let row = read.open_table(CHUNKS)?.get(key)?;
+            let row = read.open_table(CHUNKS)?.get_owned(key)?;
             let row = row.ok_or_else(|| Damage::Missing { what: what() })?;
             let chunk = checksummed::open_bytes(&what(), &key_of(key), row.value())?;
             Ok(Bytes::copy_from_slice(chunk))

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
 use parking_lot::Mutex;
-use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
+use redb::{BackendError, StorageBackend};
 
 pub use crate::os::disk_space;
 pub use ballast::VolumeUsage;
@@ -35,6 +35,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Maximum delay before a write to a full disk is tried again.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// Result of an operation of a file.
+pub(crate) type BackendResult<T> = Result<T, BackendError>;
 
 /// Growing delay between attempts to write to a full disk.
 #[derive(Debug, Clone, Copy, Default)]
@@ -96,23 +99,23 @@ impl FileStorage for Memory {
 struct MemoryFile(Arc<InMemoryBackend>);
 
 impl StorageBackend for MemoryFile {
-    fn len(&self) -> Result<u64, std::io::Error> {
+    fn len(&self) -> BackendResult<u64> {
         self.0.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), std::io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> BackendResult<()> {
         self.0.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> Result<(), std::io::Error> {
+    fn set_len(&self, len: u64) -> BackendResult<()> {
         self.0.set_len(len)
     }
 
-    fn sync_data(&self) -> Result<(), std::io::Error> {
+    fn sync_data(&self) -> BackendResult<()> {
         self.0.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), std::io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> BackendResult<()> {
         self.0.write(offset, data)
     }
 }

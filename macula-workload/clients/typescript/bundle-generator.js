@@ -10,11 +10,6 @@ const { metafile } = buildSync({
   minify: true,
   platform: "node",
   format: "esm",
-  // The whole of Prettier has the parsers of all languages. The generator imports the one that it needs.
-  alias: {
-    prettier: "./node_modules/prettier/standalone.mjs",
-    "prettier/plugins": "./node_modules/prettier/plugins",
-  },
   banner: {
     js: 'import { createRequire } from "node:module"; const require = createRequire(import.meta.url);',
   },

@@ -297,5 +297,5 @@ fn replace_part(total: &AtomicUsize, old: usize, new: usize, total_max: usize) -
         let total = (total - old).checked_add(new)?;
         (new <= old || total <= total_max).then_some(total)
     };
-    old == new || total.fetch_update(Ordering::Relaxed, Ordering::Relaxed, replace).is_ok()
+    old == new || total.try_update(Ordering::Relaxed, Ordering::Relaxed, replace).is_ok()
 }

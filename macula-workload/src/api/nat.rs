@@ -15,8 +15,4 @@
 #[doc(no_inline)]
 pub use macula_infra::nat::Config;
 #[doc(inline)]
-#[expect(
-    clippy::module_name_repetitions,
-    reason = "`Kind` alone would not differ from `PathKind`"
-)]
 pub use macula_infra::nat::{Nat, NatKind, PathKind, PeerPath, Reachability, RelayReason};

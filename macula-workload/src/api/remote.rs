@@ -25,7 +25,6 @@
 
 #[doc(hidden)]
 pub use macula_infra::remote::ServedName;
-#[expect(clippy::module_name_repetitions, reason = "programs use the name")]
 #[doc(inline)]
 pub use macula_infra::remote::{
     CallError, CallRefusal, Context, Down, DownReason, Headers, Interruption, Monitor, Remote,

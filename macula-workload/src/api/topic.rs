@@ -8,7 +8,6 @@
 //! # Ok::<(), macula_workload::topic::InvalidTopic>(())
 //! ```
 
-#[expect(clippy::module_name_repetitions, reason = "programs use the name")]
 #[doc(inline)]
 pub use macula_core::topic::{InvalidTopic, Pattern, Topic};
 #[doc(no_inline)]

@@ -2,8 +2,6 @@
 //!
 //! Each public module re-exports each item of the module of its name from here. No name may be removed.
 
-#![expect(clippy::module_name_repetitions, reason = "the names are released")]
-
 pub(crate) mod admin {
     // Names of release 0.1.0.
     #[doc(hidden)]

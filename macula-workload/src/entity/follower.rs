@@ -75,7 +75,6 @@ impl<T: DeserializeOwned + 'static> EntityFollower<T> {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<T, Error>> {
         let next = |mut all: Self| async { Ok(Some((all.next().await?, all))) };
         Box::pin(stream::try_unfold(self, next).fuse())

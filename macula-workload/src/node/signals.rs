@@ -111,11 +111,11 @@ pub(super) fn listen(grace: Option<Duration>) -> io::Result<()> {
     let (started, result) = sync_channel(1);
     let receive = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let Err(error) = runtime.and_then(|runtime| {
+        let Err(error) = runtime.and_then::<!, _>(|runtime| {
             runtime.block_on(async {
                 let receivers = SignalReceivers(Signals::new()?);
                 drop(started.send(Ok(())));
-                Ok(receivers.run().await)
+                receivers.run().await
             })
         });
         drop(started.send(Err(error)));
@@ -236,7 +236,7 @@ impl SignalReceivers {
         }
     }
 
-    async fn run(mut self) -> std::convert::Infallible {
+    async fn run(mut self) -> ! {
         let code = loop {
             let first = self.next_stop().await;
             let limit = STATE.borrow().time_to_exit();

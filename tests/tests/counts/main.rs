@@ -3,8 +3,6 @@
 //! The counters belong to the process, so this program has one test. Timers, acknowledgements and split batches add to
 //! some samples, and more so on a busy machine. So the test takes a low quantile of many short samples.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 mod workload;
 
 use std::alloc::System;

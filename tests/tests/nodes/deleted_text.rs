@@ -1,7 +1,5 @@
 //! A deleted text leaves the files of all voters.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! Runs every example as a user would.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::process::{Command, Stdio};
 use std::time::Duration;
 

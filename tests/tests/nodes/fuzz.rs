@@ -1,7 +1,5 @@
 //! The fuzz targets without a fuzzer: every file of the corpus, and thousands of mutants of them.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
-
 mod peers;
 
 use std::collections::BTreeMap;

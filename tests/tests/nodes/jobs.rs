@@ -1,7 +1,5 @@
 //! Jobs that panic, that block their threads, and that run or wait when their node stops.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::convert::Infallible;
 use std::io::{Read as _, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

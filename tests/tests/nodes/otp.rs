@@ -15,11 +15,6 @@
 //! - `code_change` and the `significant_upgrade_*` cases go through
 //!   `SupervisorHandle::reconfigure`.
 //! - Memory that must be released is checked by the count of a shared token.
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "helpers outside of test functions may panic too: this crate holds only tests"
-)]
 
 mod admin;
 mod cpu_time;

@@ -1,7 +1,5 @@
 //! Memory after the end of a node: nothing is left, although its parts refer to each other.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::sync::{Arc, Weak};
 
 use macula_tests::nodes::Wait;

@@ -1,7 +1,5 @@
 //! A node that runs from its folder until a signal.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;

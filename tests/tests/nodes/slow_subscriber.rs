@@ -5,8 +5,6 @@
 //! runs it with as many messages. The system reports the memory of the whole process, so this file
 //! has only one test. Where the system reports none, the test says that it ran without.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test may panic")]
-
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -2,11 +2,6 @@
 //!
 //! Time is virtual. A test that says "at once" asserts that no virtual time has passed. A test that
 //! waits for a state waits for a message, an event or a change of presence.
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "helpers outside of test functions may panic too: this crate holds only tests"
-)]
 
 mod backoff;
 mod cleanup;

@@ -1,9 +1,4 @@
 //! Bad certificates and wrong peers against real endpoints, in both directions.
-#![expect(
-    clippy::unwrap_used,
-    clippy::print_stdout,
-    reason = "helpers outside of test functions may panic and tell too: this crate holds only tests"
-)]
 
 mod admission;
 mod cases;

@@ -1,7 +1,5 @@
 //! Rules for the documents of the top folder and of `docs`.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::path::{Path, PathBuf};
 
 use macula_tests::sources::{none, top};

@@ -1,7 +1,5 @@
 //! Rules for the files with which others build, test and install this project.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::collections::BTreeSet;
 
 use macula_tests::sources::top;

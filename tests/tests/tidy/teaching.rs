@@ -1,7 +1,5 @@
 //! Rules for what pages and examples teach.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::collections::BTreeSet;
 
 use macula_tests::sources::{none, sources, top};

@@ -1,7 +1,5 @@
 //! Whole nodes crash, and start again with each other's addresses.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
-
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
 use std::path::Path;

@@ -1,8 +1,6 @@
 //! Whole nodes on a faulty network in virtual time: calls keep their guarantees in the storm, and
 //! the mesh heals after it.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 mod bad_member;
 mod counting;
 mod invariants;

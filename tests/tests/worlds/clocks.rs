@@ -2,8 +2,6 @@
 //! are down. Once the clocks are right, each node is a full member: others see it, find what it provides
 //! and what it has put, and its subscriptions work.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::collections::BTreeSet;
 use std::time::Duration;
 

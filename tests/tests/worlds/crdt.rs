@@ -2,8 +2,6 @@
 //! replicators are killed. Writes acknowledged at `Majority` survive the loss of any one of three
 //! nodes. Durable writes acknowledged at `Local` survive a restart of all.
 
-#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
-
 mod sharing;
 
 use std::path::{Path, PathBuf};

@@ -1,8 +1,6 @@
 //! Whole nodes that know one address find one another, and keep a distributed hash table, while
 //! links break, nodes crash, and the actors of membership and table are killed one after the other.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 mod history;
 mod invariants;
 mod load;

@@ -3,13 +3,6 @@
 //! at-least-once messages arrive. In half of the runs some of them reach each other only over
 //! relays, which are killed too.
 
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test may panic"
-)]
-
 mod history;
 mod invariants;
 mod load;

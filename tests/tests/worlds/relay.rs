@@ -1,8 +1,6 @@
 //! Whole nodes that cannot reach one another call and stream over relays, in virtual time, while
 //! relays crash and links break; and the mesh heals.
 
-#![expect(clippy::unwrap_used, reason = "a test may panic")]
-
 mod gateways;
 mod invariants;
 mod storm;

@@ -1,8 +1,6 @@
 //! Nested calls through three whole nodes in virtual time. When the first caller cancels or times
 //! out, the last handler stops at once.
 
-#![expect(clippy::unwrap_used, clippy::panic, reason = "a test may panic")]
-
 mod failover;
 mod provider_loss;
 

@@ -80,7 +80,6 @@ impl<R: DeserializeOwned> Broadcast<R> {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, (NodeId, Result<R, CallError>)>
     where
         R: Send + 'static,

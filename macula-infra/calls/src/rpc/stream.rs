@@ -221,7 +221,6 @@ impl<T: DeserializeOwned> StreamReceiver<T> {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<T, CallError>>
     where
         T: Send + 'static,

@@ -61,8 +61,8 @@ impl KademliaId {
     #[must_use]
     pub fn random(entropy: &mut SeededRng) -> Self {
         let mut bytes = [0; 32];
-        for chunk in bytes.chunks_exact_mut(8) {
-            chunk.copy_from_slice(&entropy.next_u64().to_be_bytes());
+        for chunk in bytes.as_chunks_mut().0 {
+            *chunk = entropy.next_u64().to_be_bytes();
         }
         Self(bytes)
     }

@@ -29,7 +29,7 @@ impl ProviderQuota {
     /// Returns a permit, or `None` at the limit.
     pub fn take(&self) -> Option<ProviderPermit> {
         let taken =
-            self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1));
+            self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1));
         taken.is_ok().then(|| ProviderPermit(self.clone()))
     }
 }

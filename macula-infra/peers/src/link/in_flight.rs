@@ -39,7 +39,7 @@ impl InFlightCounter {
         // Meanwhile other threads may still count operations and set `DRAINING`, so the update keeps all other bits.
         let flag = if unused() { DRAINING } else { 0 };
         let next = |state: u64| Some((state & !CHECKING) | flag);
-        let before = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
+        let before = self.0.try_update(Ordering::AcqRel, Ordering::Acquire, next);
         flag != 0 && before.is_ok_and(|state| state & DRAINING == 0)
     }
 

@@ -46,7 +46,7 @@ async fn supervised(seed: u8, config: Config) -> Supervised {
     let ((showing, trust), panics) = (shown(seed), Arc::clone(&calendar_panics));
     let calendar = move || {
         let next = |left: u32| left.checked_sub(1);
-        let left = panics.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let left = panics.try_update(Ordering::Relaxed, Ordering::Relaxed, next);
         assert_ne!(left, Ok(1), "asked to");
         NOW
     };

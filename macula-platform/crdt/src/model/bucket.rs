@@ -585,7 +585,7 @@ impl Bucket {
     /// Drops entries of a key that have become bottom.
     fn drop_bottom(&mut self, key: &Arc<str>) {
         let Some(slot) = self.slots.get_mut(key) else { return };
-        slot.retain(|entry| {
+        slot.retain_mut(|entry| {
             let stays = !entry.state.is_bottom();
             if !stays {
                 self.weight = self.weight.saturating_sub(weight_of(key, &entry.state));

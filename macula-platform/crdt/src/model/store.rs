@@ -72,7 +72,7 @@ impl Payload for Arc<[u8]> {
 /// Joining and encoding follow [`Crdt`](super::traits::Crdt), but the type has no kind of its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DotFun<P> {
-    live: SmallVec<[(Dot, P); 1]>,
+    live: SmallVec<(Dot, P), 1>,
 }
 
 impl<P> Default for DotFun<P> {
@@ -108,7 +108,7 @@ impl<P: Payload> DotFun<P> {
         let mut context: DotSet =
             self.iter().map(|(dot, _)| dot).filter(|&dot| replaces(dot)).collect();
         context.insert(dot);
-        Ok(Delta { state: Self { live: SmallVec::from_buf([(dot, payload)]) }, context })
+        Ok(Delta { state: Self { live: SmallVec::from([(dot, payload)]) }, context })
     }
 
     /// Returns a delta that merges the payloads of several live dots into that of the last one,
@@ -211,7 +211,7 @@ impl<P: Payload> DotFun<P> {
     }
 
     pub(super) fn decode_parts(from: &mut Decoder<'_>, len: u64) -> Result<Self, InvalidEncoding> {
-        let mut live: SmallVec<[(Dot, P); 1]> = SmallVec::new();
+        let mut live: SmallVec<(Dot, P), 1> = SmallVec::new();
         for _ in 0..len {
             let dot = from.dot()?;
             if live.last().is_some_and(|(before, _)| *before >= dot) {

@@ -118,7 +118,6 @@ impl RegisterSubscription {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, RegisterChangeEvent> {
         let events = stream::unfold(self, |mut subscription| async {
             Some((subscription.next().await?, subscription))

@@ -300,7 +300,8 @@ async fn tables_stay_flat_while_nodes_come_and_go() {
         assert!(stats.spans <= 16 && stats.weight < 1_200, "node {number}: {stats:?}");
         assert!(tables.0 <= 32 && tables.1 <= 6, "node {number}: {tables:?}");
     }
-    let is_flat = spans.chunks_exact(40).all(|spans| spans.iter().sum::<usize>() <= 8 * 40);
+    let is_flat =
+        spans.as_chunks::<40>().0.iter().all(|spans| spans.iter().sum::<usize>() <= 8 * 40);
     assert!(is_flat, "garbage collection is more than one departure behind on average: {spans:?}");
     let sum = fleet.sum(9 + nodes, "cart").with_level(ConsistencyLevel::All);
     assert_eq!(sum.value().await, Ok(nodes.into()));

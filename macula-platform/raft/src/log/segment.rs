@@ -98,7 +98,7 @@ pub(crate) fn missing(what: impl Into<String>) -> StoreError {
     damaged(Damage::Missing { what: what.into() })
 }
 
-pub(super) fn io(error: std::io::Error) -> StoreError {
+pub(super) fn io(error: impl Into<redb::Error>) -> StoreError {
     StoreError::from(error).in_file(FILE)
 }
 
@@ -346,7 +346,7 @@ mod tests {
         let files = Files::new("inherited");
         std::fs::create_dir_all(&files.0).unwrap();
         let inherited = File::create(files.0.join(SegmentName::FIRST.to_string())).unwrap();
-        let file = FileBackend::new(inherited.try_clone().unwrap()).unwrap();
+        let file = FileBackend::new(inherited.try_clone().unwrap());
         assert!(file.try_lock_range(Unbounded, Unbounded).unwrap());
         let segment = LogSegment { name: SegmentName::FIRST, file: Box::new(file), len: 0 };
         let open = || LogSegment::open(&Folder(files.0.clone()), SegmentName::FIRST);

@@ -65,7 +65,7 @@ enum Done {
 struct Noting(Box<dyn StorageBackend>, Arc<Mutex<Vec<Done>>>);
 
 type Io<T> = std::io::Result<T>;
-type Locked<T> = Result<T, BackendError>;
+type BackendResult<T> = Result<T, BackendError>;
 
 impl Noting {
     fn note(&self, done: Done) {
@@ -74,57 +74,57 @@ impl Noting {
 }
 
 impl StorageBackend for Noting {
-    fn len(&self) -> Io<u64> {
+    fn len(&self) -> BackendResult<u64> {
         self.note(Done::Read);
         self.0.len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Io<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> BackendResult<()> {
         self.note(Done::Read);
         self.0.read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> Io<()> {
+    fn set_len(&self, len: u64) -> BackendResult<()> {
         self.note(Done::Wrote { header: false });
         self.0.set_len(len)
     }
 
-    fn sync_data(&self) -> Io<()> {
+    fn sync_data(&self) -> BackendResult<()> {
         self.note(Done::Synced);
         self.0.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Io<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> BackendResult<()> {
         self.note(Done::Wrote { header: offset == 0 });
         self.0.write(offset, data)
     }
 
-    fn close(&self) -> Io<()> {
+    fn close(&self) -> BackendResult<()> {
         self.0.close()
     }
 
-    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<bool> {
+    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.note(Done::Locked);
         self.0.try_lock_range(start, end)
     }
 
-    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<bool> {
+    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.0.try_lock_shared_range(start, end)
     }
 
-    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<()> {
+    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.0.lock_range(start, end)
     }
 
-    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<()> {
+    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.0.lock_shared_range(start, end)
     }
 
-    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<()> {
+    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.0.unlock_range(start, end)
     }
 
-    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<bool> {
+    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.0.query_lock_range(start, end)
     }
 }

@@ -64,7 +64,7 @@ impl RaftLogReader<Types> for Noting {
         to: u64,
     ) -> Result<Vec<RaftEntry>, StorageError> {
         let left = |left: u32| left.checked_sub(1);
-        if self.empty_reads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left).is_ok() {
+        if self.empty_reads.try_update(Ordering::Relaxed, Ordering::Relaxed, left).is_ok() {
             return Ok(Vec::new());
         }
         self.log.limited_get_log_entries(from, to).await

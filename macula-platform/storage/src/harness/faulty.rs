@@ -18,6 +18,7 @@ use macula_core::random::SeededRng;
 use parking_lot::{Condvar, Mutex};
 use redb::StorageBackend;
 
+use crate::media::BackendResult;
 use crate::media::{CopyDetector, FileStorage, SimulatedLatency};
 
 /// The smallest part of a write that is there or not, in bytes.
@@ -467,28 +468,29 @@ impl OpenSimulatedFile {
 }
 
 impl StorageBackend for OpenSimulatedFile {
-    fn len(&self) -> Result<u64> {
-        self.with(false, |file| file.seen.len() as u64)
+    fn len(&self) -> BackendResult<u64> {
+        Ok(self.with(false, |file| file.seen.len() as u64)?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> BackendResult<()> {
         let at = usize::try_from(offset).map_err(Error::other)?;
         self.with(false, |file| {
             let bytes = file.seen.get(at..at + out.len());
             bytes.map(|bytes| out.copy_from_slice(bytes))
         })?
-        .ok_or_else(|| ErrorKind::UnexpectedEof.into())
+        .ok_or_else(|| Error::from(ErrorKind::UnexpectedEof).into())
     }
 
-    fn set_len(&self, len: u64) -> Result<()> {
+    fn set_len(&self, len: u64) -> BackendResult<()> {
         let len = usize::try_from(len).map_err(Error::other)?;
         self.with(true, |file| {
             file.seen.resize(len, 0);
             file.since.push(UnsyncedChange::Len(len));
-        })
+        })?;
+        Ok(())
     }
 
-    fn sync_data(&self) -> Result<()> {
+    fn sync_data(&self) -> BackendResult<()> {
         let Stall(is_stalled, goes_on) = &*self.disk.1;
         let mut stalled = is_stalled.lock();
         while *stalled {
@@ -507,13 +509,13 @@ impl StorageBackend for OpenSimulatedFile {
                 let lens =
                     since.drain(..).filter(|change| matches!(change, UnsyncedChange::Len(_)));
                 lens.for_each(|len| len.apply(kept));
-                return Err(Error::other("the write failed"));
+                return Err(Error::other("the write failed").into());
             }
         }
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> BackendResult<()> {
         let at = usize::try_from(offset).map_err(Error::other)?;
         let is_full = self.disk.0.lock().is_full;
         self.with(true, |file| {

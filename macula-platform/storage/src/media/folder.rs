@@ -1,7 +1,7 @@
 //! Files in a folder of the file system.
 
 use std::fs::OpenOptions;
-use std::io::{Error, ErrorKind, Write as _};
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ impl FileStorage for Folder {
         // No other user of the machine may read the files.
         os::create_private_dir_all(&self.0)?;
         let file = os::create_file(options().truncate(false), &self.0.join(name), PRIVATE_MODE)?;
-        Ok(Box::new(FileBackend::new(file).map_err(Error::other)?))
+        Ok(Box::new(FileBackend::new(file)))
     }
 
     fn has(&self, name: &str) -> std::io::Result<bool> {

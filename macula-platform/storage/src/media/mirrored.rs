@@ -11,9 +11,10 @@ use std::io::Result;
 use std::ops::Bound;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use redb::{BackendError, StorageBackend};
+use redb::StorageBackend;
 
 use super::super::checksummed::{self, Damage};
+use super::BackendResult;
 
 /// Size of the page before the file, in bytes.
 const PAGE_LEN: u64 = 4_096;
@@ -26,8 +27,6 @@ const ROW_LEN: usize = HEADER_LEN + checksummed::OVERHEAD;
 
 const WHAT: &str = "the copy of the header";
 const KEY: &[u8] = b"header";
-
-type Locked<T> = std::result::Result<T, BackendError>;
 
 /// Minimum size of a complete file, in bytes.
 pub(super) const LEN_MIN: u64 = PAGE_LEN + HEADER_LEN as u64;
@@ -92,26 +91,26 @@ impl Mirrored {
 }
 
 impl StorageBackend for Mirrored {
-    fn len(&self) -> Result<u64> {
+    fn len(&self) -> BackendResult<u64> {
         drop(self.header()?);
         Ok(self.file.len()?.saturating_sub(PAGE_LEN))
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> BackendResult<()> {
         drop(self.header()?);
         self.file.read(offset + PAGE_LEN, out)
     }
 
-    fn set_len(&self, len: u64) -> Result<()> {
+    fn set_len(&self, len: u64) -> BackendResult<()> {
         drop(self.header()?);
         self.file.set_len(len + PAGE_LEN)
     }
 
-    fn sync_data(&self) -> Result<()> {
+    fn sync_data(&self) -> BackendResult<()> {
         self.file.sync_data()
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> BackendResult<()> {
         drop(self.header()?);
         self.file.write(offset + PAGE_LEN, data)?;
 
@@ -129,33 +128,33 @@ impl StorageBackend for Mirrored {
         self.file.write(0, &checksummed::seal_bytes(KEY, &*header))
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self) -> BackendResult<()> {
         self.file.close()
     }
 
     // The locked range matters only to processes that open the file in the same way.
 
-    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<bool> {
+    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.file.try_lock_range(start, end)
     }
 
-    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<bool> {
+    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.file.try_lock_shared_range(start, end)
     }
 
-    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<()> {
+    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.file.lock_range(start, end)
     }
 
-    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<()> {
+    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.file.lock_shared_range(start, end)
     }
 
-    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<()> {
+    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.file.unlock_range(start, end)
     }
 
-    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Locked<bool> {
+    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.file.query_lock_range(start, end)
     }
 }

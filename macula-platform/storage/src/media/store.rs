@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 use redb::{
-    Database, Durability, ReadOnlyTable, ReadTransaction, ReadableDatabase as _, TableDefinition,
-    TableError, WriteTransaction,
+    CompactionMode, Database, Durability, ReadOnlyTable, ReadTransaction, ReadableDatabase as _,
+    ReadableTable as _, TableDefinition, TableError, WriteTransaction,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -328,7 +328,8 @@ impl DatabaseFile {
     pub fn shrink(&self) -> Result<(), StoreError> {
         let mut opened = self.opened.write();
         let generation = opened.generation;
-        let done = opened.database.as_mut().map_or(Ok(false), Database::compact);
+        let compact = |database: &mut Database| database.compact(CompactionMode::Balanced);
+        let done = opened.database.as_mut().map_or(Ok(false), compact);
         drop(opened);
 
         if let Err(error) = done {

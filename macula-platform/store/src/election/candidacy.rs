@@ -102,7 +102,6 @@ impl Candidacy {
     /// Returns a stream of what [`next`](Self::next) returns.
     ///
     /// Dropping the stream drops the candidacy.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Event> {
         Box::pin(
             stream::unfold(self, |mut candidacy| async {

@@ -83,7 +83,6 @@ impl Observation {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Observed, Error>> {
         Box::pin(
             stream::try_unfold(self, |mut observation| async {

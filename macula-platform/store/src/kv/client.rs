@@ -503,7 +503,6 @@ impl Pages {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<KeyPage, Error>> {
         Box::pin(
             stream::try_unfold(self, |mut pages| async {

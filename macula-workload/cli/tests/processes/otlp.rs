@@ -175,9 +175,12 @@ fn secure_collector(folders: &Folders) -> Collector {
     let (own, client) = (certificate(folders, "collector"), certificate(folders, "client"));
     let mut clients = RootCertStore::empty();
     clients.add(client.cert.der().clone()).unwrap();
-    let verifier = WebPkiClientVerifier::builder(Arc::new(clients)).build().unwrap();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(clients.into(), provider.clone());
     let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
-    let config = ServerConfig::builder().with_client_cert_verifier(verifier);
+    let config =
+        ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let config = config.unwrap().with_client_cert_verifier(verifier.build().unwrap());
     let config = config.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap();
     Collector::start(Some(Arc::new(config)))
 }

@@ -287,7 +287,7 @@ fn next_renders_the_page_on_its_server() {
     std::fs::write(web.join("app/layout.jsx"), layout).unwrap();
     std::fs::write(web.join("app/page.jsx"), page).unwrap();
 
-    run_in(&web, "npm install next@16.5.3 @types/node@20 && npx --no next build");
+    run_in(&web, "npm install next@16.5.3 @types/node@26 && npx --no next build");
     let html = std::fs::read_to_string(web.join(".next/server/app/index.html")).unwrap();
     assert!(html.contains("Connecting…") && html.contains("Write a note"), "{html}");
 }

@@ -75,7 +75,7 @@ export interface ConnectOptions {
   token: () => string | Promise<string>;
   /** Replaces `token` before an expiry and after a refusal. Give it if `token` returns a cached one until its last moment. */
   freshToken?: (() => string | Promise<string>) | undefined;
-  /** Class of the sockets. Default: the global `WebSocket`, or else that of `ws`. */
+  /** Class of the sockets. Default: the global `WebSocket`. */
   WebSocket?: (new (url: string, protocol: string) => WebSocketLike) | undefined;
 }
 

@@ -141,9 +141,7 @@ export class Socket {
     if (this.closed) return;
 
     if (!this.attempt.WebSocket && typeof WebSocket === "undefined") {
-      throw new Error(
-        "no global WebSocket exists: use Node.js 22, install macula-client, or pass the option `WebSocket`",
-      );
+      throw new Error("no global WebSocket exists: use Node.js 26, or pass the option `WebSocket`");
     }
 
     this.dialedAt = performance.now();

@@ -4,9 +4,9 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { argv, stdout } from "node:process";
 import { setImmediate } from "node:timers/promises";
+import { pathToFileURL } from "node:url";
 
-// Node.js 20 would read a file with the ending `.js` as CommonJS.
-const { connect } = await import(`data:text/javascript;base64,${readFileSync(argv[2], "base64")}`);
+const { connect } = await import(pathToFileURL(argv[2]));
 let socket;
 class WebSocket {
   constructor() {

@@ -8,34 +8,34 @@ export type ResultOfNullOr_Illegal =
       Err: Illegal;
     };
 export type Illegal =
-  | ("Late" | "Over")
+  | "Late"
+  | "Over"
+  /**
+   * Another player is next.
+   */
   | "Turn"
   | {
       Missing: number;
     };
-export type LeaveInput = {[key: string]: never};
+export type LeaveInput = { [key: string]: never };
 export type Expr =
   | {
       Number: number;
     }
   | {
-      /**
-       * @minItems 2
-       * @maxItems 2
-       */
       Sum: [Expr, Expr];
     };
 export type Nested = number | Nested[];
 export type Flat = {
   id: number;
-} & Flat1;
-export type Flat1 =
+} & (
   | {
       Left: number;
     }
   | {
       Right: string;
-    };
+    }
+);
 export type Event =
   | {
       type: "Tick";
@@ -67,7 +67,7 @@ export interface Api {
       value: string[];
     };
   };
-  queues: {[key: string]: never};
+  queues: { [key: string]: never };
   views: {
     board: {
       Table: {
@@ -80,29 +80,24 @@ export interface Api {
       value: Event;
     };
   };
-  work: {[key: string]: never};
+  work: { [key: string]: never };
 }
 export interface PlayInput {
   card: number;
+  /**
+   * @default ""
+   */
   note?: string;
 }
 export interface Table {
-  /**
-   * @minItems 2
-   * @maxItems 2
-   */
   pair: [number, string];
-  /**
-   * @minItems 2
-   * @maxItems 2
-   */
   point: [number, number];
   scores: {
     [k: string]: number;
   };
   seats: {
     /**
-     * This interface was referenced by `undefined`'s JSON-Schema definition
+     * This interface was referenced by `Table`'s JSON-Schema definition
      * via the `patternProperty` "^\d+$".
      */
     [k: string]: string;
@@ -111,10 +106,6 @@ export interface Table {
   bids: {
     [k: string]: number;
   } | null;
-  /**
-   * @minItems 2
-   * @maxItems 2
-   */
   last: [number, string] | null;
   /**
    * Moves so far.

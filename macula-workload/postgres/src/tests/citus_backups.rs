@@ -28,7 +28,7 @@ impl AlternatingWrites {
         let mut writer = JoinSet::new();
         let targets = rows.clone();
         writer.spawn(async move {
-            for number in 1.. {
+            for number in 1..u32::MAX {
                 for row in &targets {
                     // A commit fails while a backup has the lock for long.
                     while row.write(&store, &number.to_string()).await.is_err() {

@@ -130,7 +130,6 @@ impl Samples {
     }
 
     /// Prints all samples, and returns those that have grown after the first period.
-    #[expect(clippy::print_stdout, reason = "`--nocapture` shows the samples")]
     pub(crate) fn grown(&self) -> Vec<String> {
         let mut grown = Vec::new();
         for (name, [first, later]) in &self.peaks {

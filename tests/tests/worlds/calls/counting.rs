@@ -192,7 +192,7 @@ impl Client {
 
     async fn call_always(mut self) {
         let counter = self.incarnation.node.remote(self.id).handle::<CounterRequest, u64>(NAME);
-        for n in 0.. {
+        for n in 0..u64::MAX {
             let (call, then) = (self.number(n), self.then());
             self.incarnation.record(Observation::Requested { call, of: self.of });
             let mut answer = counter.timeout(TIMEOUT).call(&CounterRequest { call, then }).await;
@@ -224,7 +224,7 @@ impl Client {
 
     async fn watch_always(mut self) {
         let counter = self.incarnation.node.remote(self.id).handle::<CounterRequest, u64>(NAME);
-        for n in 0.. {
+        for n in 0..u64::MAX {
             let watch = self.number(n);
             let Ok(mut monitor) = counter.monitor().await else {
                 self.pause(200).await;

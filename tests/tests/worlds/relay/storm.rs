@@ -216,7 +216,7 @@ impl Client {
 
     async fn call_always(mut self) {
         let edge = self.incarnation.node.remote(self.id).handle::<u64, u64>(NAME);
-        for n in 0.. {
+        for n in 0..u64::MAX {
             let call = self.number(2 * n);
             self.incarnation.record(Observation::Requested { call, of: self.of });
             let answer = edge.timeout(TIMEOUT).call(&call).await;
@@ -232,7 +232,7 @@ impl Client {
     }
 
     async fn stream_always(mut self) {
-        for n in 0.. {
+        for n in 0..u64::MAX {
             let stream = self.number(2 * n + 1);
             if let Err(error) = self.stream(stream).await {
                 self.incarnation.record(Observation::Broke { stream, reason: error.to_string() });

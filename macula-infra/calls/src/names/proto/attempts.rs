@@ -105,14 +105,14 @@ pub(crate) enum CallStep {
 pub(crate) struct CallAttempts {
     plan: CallPlan,
     /// Most calls have one attempt, which needs no allocation here and in `in_flight`.
-    tried: SmallVec<[NodeId; 1]>,
+    tried: SmallVec<NodeId, 1>,
     /// Providers that were missing. They are tried again if a repeated lookup has no others.
     missing: BTreeSet<NodeId>,
     /// Number of attempts that count towards the maximum.
     attempts: usize,
     /// Reason of the next attempt. `None` while no provider has taken the request.
     next_reason: Option<AttemptReason>,
-    in_flight: SmallVec<[Pick; 1]>,
+    in_flight: SmallVec<Pick, 1>,
     /// Time of the next hedged request, or of the next check for silent providers.
     hedge_at: Option<Instant>,
     /// True if a second provider may be tried while the first is under way.

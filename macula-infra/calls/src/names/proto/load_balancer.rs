@@ -43,7 +43,7 @@ pub(crate) struct CandidateProvider {
 const INLINE_PROVIDERS: usize = 4;
 
 /// Providers that a call chooses from.
-pub(crate) type CallCandidates = SmallVec<[CandidateProvider; INLINE_PROVIDERS]>;
+pub(crate) type CallCandidates = SmallVec<CandidateProvider, INLINE_PROVIDERS>;
 
 /// Reason for sending a request to a provider.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -263,7 +263,7 @@ impl LoadBalancer {
         entry.used = now;
 
         let silent_after = entry.silent_after();
-        let mut choices = SmallVec::<[Choice; INLINE_PROVIDERS]>::new();
+        let mut choices = SmallVec::<Choice, INLINE_PROVIDERS>::new();
         let mut crashing = Vec::new();
         let mut error = SelectError::NoProvider;
         for candidate in candidates {

@@ -41,7 +41,7 @@ impl CrdtEntry {
 
 /// Entries by key. A key has one entry, unless disconnected replicas used it for different kinds:
 /// then it has one for each kind.
-pub(super) type Slots = BTreeMap<Arc<str>, SmallVec<[CrdtEntry; 1]>>;
+pub(super) type Slots = BTreeMap<Arc<str>, SmallVec<CrdtEntry, 1>>;
 
 /// Sum of the hashes of all counted entries, and the keys with other entries.
 #[derive(Debug, Clone, Default)]

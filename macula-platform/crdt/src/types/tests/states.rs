@@ -175,7 +175,7 @@ fn element_index_finds_new_variant_after_overflow_or_eviction() {
     for (other_elements, other_keys) in [(100, 0), (0, 64)] {
         let (mut indexes, mut bucket) = (ElementIndexes::default(), bucket(1));
         let index = indexes.get(&"key".into(), normalize);
-        let query = ElementQuery { bytes: [b'a'].into(), normal: vec![b'a'], index };
+        let query = ElementQuery { bytes: (*b"a").into(), normal: vec![b'a'], index };
         assert!(query.variants(&OrSet::default()).is_empty());
         (0..other_keys).for_each(|key: u8| drop(indexes.get(&key.to_string().into(), normalize)));
         let others = (0..other_elements).map(|byte| vec![byte; Limits::default().element_len_max]);

@@ -10,10 +10,11 @@ use std::sync::Arc;
 
 use macula_core::os::{FolderHandle, PRIVATE_MODE, create_file};
 use parking_lot::{Mutex, RwLock};
+use redb::StorageBackend;
 use redb::backends::FileBackend;
-use redb::{BackendError, StorageBackend};
 
 use super::{Displacement, FolderGuard, identity_at};
+use crate::media::BackendResult;
 use crate::media::folder::options;
 use crate::os::{self, FileIdentity};
 
@@ -47,11 +48,7 @@ impl FileAtPath {
     fn open(path: PathBuf, truncates: bool) -> Result<Self> {
         let file = create_file(options().truncate(truncates), &path, PRIVATE_MODE)?;
         let identity = os::status_of(&file)?.identity;
-        Ok(Self {
-            path,
-            identity,
-            backend: Arc::new(FileBackend::new(file).map_err(Error::other)?),
-        })
+        Ok(Self { path, identity, backend: Arc::new(FileBackend::new(file)) })
     }
 }
 
@@ -181,9 +178,9 @@ impl GuardedFile {
         let copy = ballast.spend(COPY, 0, || FileAtPath::open(path.to_owned(), true))?;
         // No other process knows the copy, so only a file system without locks refuses.
         drop(copy.backend.try_lock_range(Bound::Unbounded, Bound::Unbounded));
-        ballast.spend(COPY, len, || copy.backend.set_len(len))?;
+        ballast.spend(COPY, len, || Ok(copy.backend.set_len(len)?))?;
         for_each_part(&source, |at, part| {
-            ballast.spend(COPY, PART_LEN as u64, || copy.backend.write(at, part))
+            ballast.spend(COPY, PART_LEN as u64, || Ok(copy.backend.write(at, part)?))
         })?;
         copy.backend.sync_data()?;
         Ok(copy)
@@ -194,7 +191,8 @@ impl GuardedFile {
 /// sync slower on Linux.
 fn is_shorter(file: &FileBackend, len: u64) -> bool {
     let Some(last) = len.checked_sub(1) else { return false };
-    file.read(last, &mut [0]).is_err_and(|error| error.kind() == ErrorKind::UnexpectedEof)
+    file.read(last, &mut [0])
+        .is_err_and(|error| Error::from(error).kind() == ErrorKind::UnexpectedEof)
 }
 
 /// Reads the parts of a file that have data, with their positions.
@@ -220,18 +218,19 @@ impl Drop for GuardedBackend {
 }
 
 impl StorageBackend for GuardedBackend {
-    fn len(&self) -> Result<u64> {
+    fn len(&self) -> BackendResult<u64> {
         self.0.backend().len()
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> BackendResult<()> {
         self.0.backend().read(offset, out)
     }
 
-    fn set_len(&self, len: u64) -> Result<()> {
+    fn set_len(&self, len: u64) -> BackendResult<()> {
         let mut content = self.0.change()?;
         let growth = len.saturating_sub(content.len);
-        self.0.guard.ballast.spend(&self.0.first_name, growth, || self.0.backend().set_len(len))?;
+        let resize = || Ok(self.0.backend().set_len(len)?);
+        self.0.guard.ballast.spend(&self.0.first_name, growth, resize)?;
         content.len = len;
         if len < content.sample_at + content.sample.len() as u64 {
             content.sample.clear();
@@ -239,30 +238,28 @@ impl StorageBackend for GuardedBackend {
         Ok(())
     }
 
-    fn sync_data(&self) -> Result<()> {
-        let synced = self.0.backend().sync_data();
+    fn sync_data(&self) -> BackendResult<()> {
+        let synced = self.0.backend().sync_data().map_err(Error::from);
         let mut content = self.0.content.lock();
         let unsynced_len = content.unsynced_len.take().unwrap_or(0);
         // Some file systems report a full volume only here. The caller has to repeat its writes.
         if let Err(error) = synced {
             self.0.guard.ballast.release_after(&error, &self.0.first_name, unsynced_len);
-            return Err(error);
+            return Err(error.into());
         }
 
         self.0.check_content(&content).map_err(Error::other)?;
         drop(content);
-        self.0.guard.confirm(&self.0)
+        Ok(self.0.guard.confirm(&self.0)?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> BackendResult<()> {
         let mut content = self.0.change()?;
         let backend = self.0.backend();
         // A write that fails may have changed the sampled bytes.
         content.sample.clear();
-        self.0
-            .guard
-            .ballast
-            .spend(&self.0.first_name, data.len() as u64, || backend.write(offset, data))?;
+        let write = || Ok(backend.write(offset, data)?);
+        self.0.guard.ballast.spend(&self.0.first_name, data.len() as u64, write)?;
 
         content.len = content.len.max(offset + data.len() as u64);
         *content.unsynced_len.get_or_insert(0) += data.len() as u64;
@@ -271,16 +268,12 @@ impl StorageBackend for GuardedBackend {
         Ok(())
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self) -> BackendResult<()> {
         self.0.guard.close(&self.0);
         self.0.backend().close()
     }
 
-    fn try_lock_range(
-        &self,
-        start: Bound<u64>,
-        end: Bound<u64>,
-    ) -> std::result::Result<bool, BackendError> {
+    fn try_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         let mut content = self.0.content.lock();
         let backend = self.0.backend();
         let is_locked = backend.try_lock_range(start, end)?;
@@ -290,43 +283,23 @@ impl StorageBackend for GuardedBackend {
         Ok(is_locked)
     }
 
-    fn try_lock_shared_range(
-        &self,
-        start: Bound<u64>,
-        end: Bound<u64>,
-    ) -> std::result::Result<bool, BackendError> {
+    fn try_lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.0.backend().try_lock_shared_range(start, end)
     }
 
-    fn lock_range(
-        &self,
-        start: Bound<u64>,
-        end: Bound<u64>,
-    ) -> std::result::Result<(), BackendError> {
+    fn lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.0.backend().lock_range(start, end)
     }
 
-    fn lock_shared_range(
-        &self,
-        start: Bound<u64>,
-        end: Bound<u64>,
-    ) -> std::result::Result<(), BackendError> {
+    fn lock_shared_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.0.backend().lock_shared_range(start, end)
     }
 
-    fn unlock_range(
-        &self,
-        start: Bound<u64>,
-        end: Bound<u64>,
-    ) -> std::result::Result<(), BackendError> {
+    fn unlock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<()> {
         self.0.backend().unlock_range(start, end)
     }
 
-    fn query_lock_range(
-        &self,
-        start: Bound<u64>,
-        end: Bound<u64>,
-    ) -> std::result::Result<bool, BackendError> {
+    fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> BackendResult<bool> {
         self.0.backend().query_lock_range(start, end)
     }
 }

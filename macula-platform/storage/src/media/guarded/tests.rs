@@ -11,7 +11,7 @@ use crate::media::{DatabaseFile, Facts, StoreError};
 
 fn append(file: &dyn StorageBackend, text: &str) -> Result<()> {
     file.write(file.len()?, text.as_bytes())?;
-    file.sync_data()
+    Ok(file.sync_data()?)
 }
 
 /// Returns the folder `data` with two open files, each with the text "a".

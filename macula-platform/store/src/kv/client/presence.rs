@@ -123,7 +123,6 @@ impl Presence {
     }
 
     /// Returns a stream with a clone of the set now, and after each change, as [`LiveMap::into_stream`] does.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Self, Error>> {
         Box::pin(self.keys.into_stream().map_ok(|keys| Self { keys }))
     }

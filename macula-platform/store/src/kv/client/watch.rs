@@ -83,7 +83,6 @@ impl Watch {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Event, WatchError>> {
         Box::pin(
             stream::try_unfold(self, |mut watch| async { Ok(Some((watch.next().await?, watch))) })

@@ -10,7 +10,7 @@ use macula_core::features::{Feature, FeatureSet, Rollout};
 use macula_core::identity::NodeId;
 use macula_core::network::{Caller, PartPath};
 use macula_platform_raft::timer;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::proposer::SharedCommands;
 use super::shares::CapacityInUse;
@@ -55,7 +55,7 @@ struct WriteAdmission<'a> {
     server: &'a StoreServer,
     member: &'a KvMember,
     caller: &'a Caller,
-    held: SmallVec<[CapacityInUse<'a>; 2]>,
+    held: SmallVec<CapacityInUse<'a>, 2>,
     /// True if the whole request is reserved as growth of the store, so that no command needs a check of the quota.
     is_within_quota: bool,
 }
@@ -320,7 +320,7 @@ impl StoreServer {
         let len = size(growing.used());
         let is_within_quota =
             state.is_far_from_quota(self.quota(), len) && volumes::has_space(limit, &state, len);
-        let held = if is_within_quota { smallvec![capacity, growth] } else { smallvec![capacity] };
+        let held = if is_within_quota { [capacity, growth].into() } else { [capacity].into() };
         Ok(WriteAdmission { server: self, member, caller, held, is_within_quota })
     }
 

@@ -45,16 +45,16 @@ impl StoredItem {
         let ItemView { value, created, modified, version, lease } = item;
         let mut head = [0; 2];
         head.as_mut_slice().put_uint(key.len() as u64, 2);
-        let mut packed = SmallVec::<[u8; 1_024]>::from_slice(&head);
-        packed.extend_from_slice(key);
-        packed.extend_from_slice(&modified.to_be_bytes());
+        let mut packed = SmallVec::<u8, 1_024>::from(head.as_slice());
+        packed.extend_from_slice_copy(key);
+        packed.extend_from_slice_copy(&modified.to_be_bytes());
         for number in [version, modified.wrapping_sub(created), lease.unwrap_or(0)] {
             leb128::write(number, |byte| packed.push(byte));
         }
 
         let long = (value.len() > PACKED_VALUE_LEN_MAX).then(|| Bytes::copy_from_slice(value));
         if long.is_none() {
-            packed.extend_from_slice(value);
+            packed.extend_from_slice_copy(value);
         }
         Self(PackedKey(packed.as_slice().into()), long)
     }

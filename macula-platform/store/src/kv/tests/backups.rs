@@ -41,7 +41,7 @@ async fn all(kv: &Kv) -> BTreeMap<Bytes, Bytes> {
 
 /// Changes, adds and deletes keys on all pages, without end.
 async fn write(kv: Kv, writer: usize) {
-    for round in 0_usize.. {
+    for round in 0..usize::MAX {
         let key = |step: usize| format!("k/{:05}", (round * step + writer * 700) % (3 * PAGE_MAX));
         let value = format!("{writer}/{round}");
         let then = vec![

@@ -196,7 +196,7 @@ impl Stage {
         let gate = elections.gate().clone();
         let singleton = Singleton::new("alone", &elections, NAME, move |leadership| {
             let (runs, gate, token) = (Arc::clone(&runs), gate.clone(), leadership.token());
-            let leadership = Some(leadership).filter(|_| !habit.is_careless);
+            let leadership = (!habit.is_careless).then_some(leadership);
             let make = move || {
                 let (leadership, runs, gate) =
                     (leadership.clone(), Arc::clone(&runs), gate.clone());

@@ -69,7 +69,6 @@ impl<T: Serialize + DeserializeOwned> Entries<T> {
     }
 
     /// Returns a stream of what [`next`](Self::next) returns. It ends after the first error.
-    #[must_use]
     pub fn into_stream(self) -> BoxStream<'static, Result<Entry<T>, Error>>
     where
         T: Send + Sync + 'static,

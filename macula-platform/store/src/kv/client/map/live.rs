@@ -133,7 +133,6 @@ impl<T> LiveMap<T> {
 
     /// Returns a stream with a clone of the map now, and after each change. The stream ends after an error of
     /// [`changed`](Self::changed).
-    #[must_use]
     pub fn into_stream(mut self) -> BoxStream<'static, Result<Self, Error>>
     where
         T: Send + Sync + 'static,

@@ -15,11 +15,10 @@ use std::sync::Once;
 #[must_use]
 pub fn example(name: &str) -> PathBuf {
     static BUILD: Once = Once::new();
-    let test = std::env::current_exe().unwrap();
-    let profile = test.ancestors().nth(2).unwrap();
+    let profile = crate::builds::profile();
     let example = profile.join("examples").join(name);
     if is_outdated(&example) {
-        BUILD.call_once(|| build(profile));
+        BUILD.call_once(|| build(&profile));
     }
     example
 }

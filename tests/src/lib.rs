@@ -2,6 +2,7 @@
 
 #[cfg(doctest)]
 mod api_examples;
+pub mod builds;
 pub mod examples;
 pub mod fuzz;
 pub mod fuzz_peers;

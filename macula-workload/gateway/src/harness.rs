@@ -77,7 +77,7 @@ pub fn fuzz_http(data: &[u8]) {
     if let Some(old) = accept(first)
         && let Some(new) = accept(second)
     {
-        check_patch(&old, &new);
+        check_patch(old.get(), new.get());
     }
     check_address_header(first);
     #[cfg(feature = "jwt")]
@@ -85,16 +85,16 @@ pub fn fuzz_http(data: &[u8]) {
 }
 
 /// Checks the patches between two values against another implementation of RFC 6902.
-pub(crate) fn check_patch(old: &RawValue, new: &RawValue) {
-    let parse = |text: &RawValue| json_scan::parse::<Value>(text.get().as_bytes()).unwrap();
+pub(crate) fn check_patch(old: &str, new: &str) {
+    let parse = |text: &str| json_scan::parse::<Value>(text.as_bytes()).unwrap();
     for revision in [ProtocolRevision::First, ProtocolRevision::Second] {
         match patch::diff(old, new, revision) {
             ViewChange::None => assert_eq!(parse(old), parse(new)),
-            ViewChange::Whole => assert_ne!(old.get(), new.get()),
+            ViewChange::Whole => assert_ne!(old, new),
             ViewChange::Patch(text) => {
-                assert!(text.get().len() < new.get().len());
+                assert!(text.get().len() < new.len());
                 let mut view = parse(old);
-                apply_patch(&mut view, &parse(&text), revision);
+                apply_patch(&mut view, &parse(text.get()), revision);
                 assert_eq!(view, parse(new));
             }
         }
@@ -245,6 +245,6 @@ fn echo(body: Option<&RawValue>) -> ClientResult<JsonText> {
     let value: Value = json::decode(body)?;
     let loaded: Value = wire::decode(&wire::encode_readable(&value).unwrap()).unwrap();
     let text = json::encode(&loaded, usize::MAX).unwrap();
-    assert_eq!(json::decode(Some(&text)), Ok(value));
+    assert_eq!(json::decode(serde_json::from_str(text.get()).ok()), Ok(value));
     Ok(text)
 }

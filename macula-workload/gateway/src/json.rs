@@ -20,7 +20,22 @@ pub(crate) const DEPTH_MAX: usize = 24;
 const REQUEST_DEPTH_MAX: usize = 56;
 
 /// Encoded value. Clones share the text.
-pub(crate) type JsonText = Arc<RawValue>;
+///
+/// A [`RawValue`] refuses an object whose first key is a private name of `serde_json`. Users choose the keys of maps, so one of them
+/// could break a view for all others.
+#[derive(Debug, Clone)]
+pub(crate) struct JsonText(pub(crate) Arc<str>);
+
+impl JsonText {
+    /// Takes a text that is one JSON value.
+    pub(crate) fn new(text: impl Into<Arc<str>>) -> Self {
+        Self(text.into())
+    }
+
+    pub(crate) fn get(&self) -> &str {
+        &self.0
+    }
+}
 
 /// Decodes the body of a client. No body stands for `null`, or for an object without its optional fields.
 pub(crate) fn decode<T: DeserializeOwned + Serialize>(body: Option<&RawValue>) -> ClientResult<T> {
@@ -64,12 +79,12 @@ fn decode_within<T: DeserializeOwned + Serialize>(
 /// Encodes a value for a client.
 pub(crate) fn encode<T: Serialize>(value: &T, len_max: usize) -> ClientResult<JsonText> {
     // An error of the type itself may have any text.
-    let json = serde_json::value::to_raw_value(value)
+    let json = serde_json::to_string(value)
         .map_err(|error| ClientFailure::internal(Error::other(error)))?;
 
     let reason = match numbers::check(value) {
-        Ok(()) if json.get().len() <= len_max => return Ok(json.into()),
-        Ok(()) => format!("it has {} bytes, and `value_len_max` is {len_max}", json.get().len()),
+        Ok(()) if json.len() <= len_max => return Ok(JsonText::new(json)),
+        Ok(()) => format!("it has {} bytes, and `value_len_max` is {len_max}", json.len()),
         Err(error) => error.to_string(),
     };
     let cause = Error::other(format!("a {} cannot be sent: {reason}", std::any::type_name::<T>()));

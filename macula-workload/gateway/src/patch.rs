@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use self::lists::{ItemSource, ListAlignment};
+use crate::json::JsonText;
 use crate::wire::ProtocolRevision;
 
 /// Level below which a changed value is replaced as a whole. Each level reads the text of its value again.
@@ -30,22 +31,26 @@ pub(crate) enum ViewChange {
     /// The values are equal, although their keys may have another order.
     None,
     /// Operations that are shorter than the new value.
-    Patch(Box<RawValue>),
+    Patch(JsonText),
     /// The new value is the shortest description of the change.
     Whole,
 }
 
 /// Returns the change, in the operations that the clients of a revision know.
-pub(crate) fn diff(old: &RawValue, new: &RawValue, revision: ProtocolRevision) -> ViewChange {
+pub(crate) fn diff(old: &str, new: &str, revision: ProtocolRevision) -> ViewChange {
+    if old == new {
+        return ViewChange::None;
+    }
+
     let mut writer = PatchWriter {
         revision,
         path: String::new(),
         text: Vec::new(),
         // The closing bracket takes one byte.
-        len_max: new.get().len().saturating_sub(1),
-        steps_left: STEPS_PER_BYTE * (old.get().len() + new.get().len()),
+        len_max: new.len().saturating_sub(1),
+        steps_left: STEPS_PER_BYTE * (old.len() + new.len()),
     };
-    if writer.compare(old, new, 0).is_break() {
+    if writer.compare_parts(old, new, 0).is_break() {
         return ViewChange::Whole;
     }
     if writer.text.is_empty() {
@@ -53,14 +58,15 @@ pub(crate) fn diff(old: &RawValue, new: &RawValue, revision: ProtocolRevision) -
     }
 
     writer.text.push(b']');
-    serde_json::from_slice(&writer.text).map_or(ViewChange::Whole, ViewChange::Patch)
+    String::from_utf8(writer.text)
+        .map_or(ViewChange::Whole, |it| ViewChange::Patch(JsonText::new(it)))
 }
 
 /// Returns one patch with the effect of several.
-pub(crate) fn concat<'a>(patches: impl Iterator<Item = &'a RawValue>) -> Option<Box<RawValue>> {
+pub(crate) fn concat<'a>(patches: impl Iterator<Item = &'a JsonText>) -> Option<JsonText> {
     let operations = patches.map(|patch| patch.get().strip_prefix('[')?.strip_suffix(']'));
     let operations: Vec<_> = operations.collect::<Option<_>>()?;
-    RawValue::from_string(format!("[{}]", operations.join(","))).ok()
+    Some(JsonText::new(format!("[{}]", operations.join(","))))
 }
 
 /// Operation without its path. Positions and lengths in texts count code points.
@@ -107,7 +113,7 @@ impl PatchWriter {
         let outer_len_max = self.len_max;
         let len_if_replaced = start + REPLACEMENT_LEN + self.path.len() + new.get().len();
         self.len_max = outer_len_max.min(len_if_replaced);
-        let parts = self.compare_parts(old, new, depth);
+        let parts = self.compare_parts(old.get(), new.get(), depth);
         self.len_max = outer_len_max;
         if parts.is_continue() {
             return parts;
@@ -118,7 +124,7 @@ impl PatchWriter {
     }
 
     /// Also breaks for values without comparable parts.
-    fn compare_parts(&mut self, old: &RawValue, new: &RawValue, depth: usize) -> ControlFlow<()> {
+    fn compare_parts(&mut self, old: &str, new: &str, depth: usize) -> ControlFlow<()> {
         if depth >= DEPTH_MAX {
             return ControlFlow::Break(());
         }
@@ -249,15 +255,11 @@ fn common_len(one: impl Iterator<Item = char>, other: impl Iterator<Item = char>
 }
 
 /// Parses the first level of two values, if both begin with this character.
-fn parse_both<'a, T: Deserialize<'a>>(
-    first: char,
-    old: &'a RawValue,
-    new: &'a RawValue,
-) -> Option<(T, T)> {
-    if !old.get().starts_with(first) || !new.get().starts_with(first) {
+fn parse_both<'a, T: Deserialize<'a>>(first: char, old: &'a str, new: &'a str) -> Option<(T, T)> {
+    if !old.starts_with(first) || !new.starts_with(first) {
         return None;
     }
-    let old = serde_json::from_str(old.get()).ok()?;
-    let new = serde_json::from_str(new.get()).ok()?;
+    let old = serde_json::from_str(old).ok()?;
+    let new = serde_json::from_str(new).ok()?;
     Some((old, new))
 }

@@ -202,11 +202,11 @@ fn encode_list(
         list.insert(user, latest.and_then(|it| serde_json::from_str::<&RawValue>(&it.json).ok()));
     }
 
-    let json = serde_json::value::to_raw_value(&list)
+    let json = serde_json::to_string(&list)
         .map_err(|error| ClientFailure::internal(Error::other(error)))?;
-    if json.get().len() > len_max {
+    if json.len() > len_max {
         let reason = format!("the list of users exceeds the `value_len_max` of {len_max} bytes");
         return Err(ClientFailure::new(ErrorCode::Full, reason));
     }
-    Ok(json.into())
+    Ok(JsonText::new(json))
 }

@@ -18,11 +18,11 @@ use macula_core::deadlines::TimerQueue;
 use macula_core::machine::Machine;
 use macula_core::rate_limit::{TokenBucket, TokenRate};
 use macula_workload::{ErrorCode, User};
-use serde_json::value::RawValue;
 
 use crate::calls::{ClientCall, SocketCallId, session_number};
 use crate::config::Limits;
 use crate::error::{ClientFailure, ClientResult};
+use crate::json::JsonText;
 use crate::wire::{
     ClientFrame, ClientGreeting, EmitFrame, GatewayFrame, OpenFrame, ProtocolRevision, ResultFrame,
     SetFrame,
@@ -321,7 +321,7 @@ impl ClientConnection {
         let response = match result {
             Ok((user, left)) => {
                 self.accept(now, user, left);
-                GatewayFrame::reply(RawValue::NULL.to_owned().into())
+                GatewayFrame::reply(JsonText::new("null"))
             }
             // An outage of the identity provider ends no token early.
             Err(failure)

@@ -159,7 +159,7 @@ impl TopicRoute {
 
             match client.take_permit(value.get().len(), &mut content) {
                 Ok(permit) => {
-                    let frame = GatewayFrame::Message { value: Arc::clone(value) };
+                    let frame = GatewayFrame::Message { value: value.clone() };
                     let unsent = UnsentFrame::new(frame, Some(permit));
                     client.unsent.change(|frames| frames.push_back(unsent));
                 }

@@ -114,7 +114,7 @@ struct HelloFrame {
     socket: Option<u64>,
 }
 
-/// Frame of the gateway without its id.
+/// Frame of the gateway without its id. [`encode`](Self::encode) adds the fields that serde skips.
 #[derive(Debug, Clone, Serialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub(crate) enum GatewayFrame {
@@ -125,6 +125,7 @@ pub(crate) enum GatewayFrame {
         revision: u8,
     },
     Reply {
+        #[serde(skip)]
         value: JsonText,
         /// True if the views of the socket have shown the effect of the call.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -134,13 +135,16 @@ pub(crate) enum GatewayFrame {
     /// Error after which the stream goes on.
     Stale(ClientFailure),
     Value {
+        #[serde(skip)]
         value: JsonText,
     },
     Patch {
+        #[serde(skip)]
         ops: JsonText,
     },
     Opened,
     Message {
+        #[serde(skip)]
         value: JsonText,
     },
     Gap {
@@ -153,6 +157,7 @@ pub(crate) enum GatewayFrame {
         claim: u64,
         job: String,
         attempt: u32,
+        #[serde(skip)]
         value: JsonText,
     },
     Abort {
@@ -258,13 +263,18 @@ impl GatewayFrame {
 
     /// Returns the length of the JSON that the frame carries, in bytes.
     pub(crate) fn value_len(&self) -> usize {
+        self.json_field().map_or(0, |(_, json)| json.get().len())
+    }
+
+    /// Returns the name and the value of the field that is already encoded.
+    const fn json_field(&self) -> Option<(&'static str, &JsonText)> {
         match self {
             Self::Reply { value, .. }
             | Self::Value { value }
-            | Self::Patch { ops: value }
             | Self::Message { value }
-            | Self::Job { value, .. } => value.get().len(),
-            _ => 0,
+            | Self::Job { value, .. } => Some(("value", value)),
+            Self::Patch { ops } => Some(("ops", ops)),
+            _ => None,
         }
     }
 
@@ -278,7 +288,13 @@ impl GatewayFrame {
             id: Option<u64>,
         }
 
-        // Texts, integers and JSON can always be encoded.
-        serde_json::to_string(&NumberedFrame { frame: self, id }).unwrap_or_default()
+        // Texts and integers can always be encoded.
+        let text = serde_json::to_string(&NumberedFrame { frame: self, id }).unwrap_or_default();
+        match (self.json_field(), text.strip_suffix('}')) {
+            (Some((name, json)), Some(head)) => {
+                [head, ",\"", name, "\":", json.get(), "}"].concat()
+            }
+            _ => text,
+        }
     }
 }

@@ -155,15 +155,34 @@ async fn failed_start_is_reported_after_its_linked_actors_have_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restart_waits_only_for_limited_time_for_draining_linked_actor() {
+async fn restart_waits_only_for_limited_time_for_stopping_linked_actor() {
+    struct HangsInStop;
+
+    impl Actor for HangsInStop {
+        type Msg = ();
+        type State = ();
+        type Arguments = ();
+
+        async fn pre_start(&self, _: ActorRef<()>, (): ()) -> Result<(), ActorProcessingErr> {
+            Ok(())
+        }
+
+        async fn post_stop(&self, _: ActorRef<()>, (): &mut ()) -> Result<(), ActorProcessingErr> {
+            pending().await
+        }
+    }
+
     let worker = Worker::new("owner", || (Nested(1, Arc::new(Semaphore::new(1))), None));
     let (spec, owner) = worker.unwrap().split();
     let _root = start(spec).await;
-    // ractor does not kill an actor that drains.
-    let linked = owner.actor_ref().unwrap().get_children().pop().unwrap();
-    assert!(linked.send_message(Order::Hang).is_ok());
+
+    // ractor does not kill an actor that is in `post_stop`.
+    let supervisor = owner.actor_ref().unwrap();
+    let (linked, _task) = supervisor.spawn_linked(None, HangsInStop, ()).await.unwrap();
     tokio::time::sleep(Duration::from_millis(1)).await;
-    linked.drain().unwrap();
+    linked.stop(None);
+    tokio::time::sleep(Duration::from_millis(1)).await;
+
     let began = TokioClock.now();
     owner.cast(Order::Stop).unwrap();
     assert_eq!(owner.wait_exit(1).await, Some(ExitReason::Normal));

@@ -8,6 +8,7 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use macula_tests::builds;
 use serde_json::{Value, json};
 use test_needs::needs;
 
@@ -28,7 +29,7 @@ compile() {
   for crate in $(sed -n '/^\[dependencies/,/^$/s/ = .*//p' Cargo.toml | tr - _); do
     set -- "$@" --extern "$crate=$libraries/lib$crate.rlib"
   done
-  "$sysroot/bin/rustc" --edition=2024 -Dwarnings -L "dependency=$dependencies" --out-dir=$out "$@"
+  "$sysroot/bin/rustc" --edition=2024 -Dwarnings "@$dependencies" --out-dir=$out "$@"
 }
 # build FILE ARGUMENTS..: compiles a file, unless the sources are those of its last build.
 build() {
@@ -45,23 +46,23 @@ case $1 in
 esac
 "#;
 
-/// Returns the crates with which this test was linked, each with its file.
+/// Returns the libraries with which this test was linked, each with its file.
 ///
-/// The folder `deps` also has other versions and features of them. Only cargo's fingerprints, whose format is not
+/// The folder `build` also has other versions and features of them. Only cargo's fingerprints, whose format is not
 /// documented, tell these builds apart.
-fn linked_libraries(test: &Path) -> Vec<(String, PathBuf)> {
-    let hash = |path: &Path| path.to_str().unwrap().rsplit('-').next().unwrap().to_owned();
-    let fingerprints = test.parent().unwrap().with_file_name(".fingerprint");
-    let own = format!("macula-{}/test-integration-test-processes.json", hash(test));
-    let own = std::fs::read(fingerprints.join(own)).expect("cargo has moved its fingerprints");
+fn linked_libraries() -> Vec<(String, PathBuf)> {
+    let own = builds::own().join("fingerprint/test-integration-test-processes.json");
+    let own = std::fs::read(own).expect("cargo has moved its fingerprints");
     let own: Value = serde_json::from_slice(&own).unwrap();
-    let builds: Vec<_> = fingerprints.read_dir().unwrap().map(|it| it.unwrap().path()).collect();
+
+    let builds = builds::all();
     let library = |dependency: &Value| {
         let name = dependency[1].as_str().unwrap();
         let wanted = format!("{:016x}", dependency[3].as_u64().unwrap().swap_bytes());
         builds.iter().find_map(|build| {
-            let found = std::fs::read_to_string(build.join(format!("lib-{name}"))).ok()?;
-            let file = test.with_file_name(format!("lib{name}-{}.rlib", hash(build)));
+            let found =
+                std::fs::read_to_string(build.join(format!("fingerprint/lib-{name}"))).ok()?;
+            let file = build.join(format!("out/lib{name}-{}.rlib", build.file_name()?.display()));
             (found == wanted && file.exists()).then(|| (name.to_owned(), file))
         })
     };
@@ -70,16 +71,18 @@ fn linked_libraries(test: &Path) -> Vec<(String, PathBuf)> {
 
 /// Runs a page, with the script [`CARGO`] as `cargo`.
 fn follow(page: &str, folders: &Folders) {
-    let (test, bin) = (std::env::current_exe().unwrap(), folders.path.join("bin"));
+    let bin = folders.path.join("bin");
     std::fs::create_dir_all(&bin).unwrap();
-    for (name, file) in linked_libraries(&test) {
+    for (name, file) in linked_libraries() {
         symlink(file, bin.join(format!("lib{name}.rlib"))).unwrap();
     }
+    let dependencies = bin.join("dependencies");
+    std::fs::write(&dependencies, builds::search_options().join("\n")).unwrap();
+
     // The reader's environment lacks the settings of rustup.
     let sysroot = text(&Command::new("rustc").arg("--print=sysroot").output().unwrap().stdout);
     let [sysroot, libraries, dependencies] =
-        [Path::new(sysroot.trim()), &bin, test.parent().unwrap()]
-            .map(|path| quoted(path.to_str().unwrap()));
+        [Path::new(sysroot.trim()), &bin, &dependencies].map(|path| quoted(path.to_str().unwrap()));
     let variables = format!("sysroot={sysroot} libraries={libraries} dependencies={dependencies}");
     std::fs::write(bin.join("cargo"), format!("#!/bin/sh -eu\n{variables}{CARGO}")).unwrap();
     std::fs::set_permissions(bin.join("cargo"), std::fs::Permissions::from_mode(0o755)).unwrap();

@@ -169,7 +169,7 @@ impl PresenceConnection {
 
         // A page may repeat its value with each key that is pressed. That causes no call.
         let mut value = self.value.lock();
-        if value.as_ref().map(|value| value.json.get()) == json.as_deref().map(RawValue::get) {
+        if value.as_ref().map(|value| value.json.get()) == json.as_ref().map(JsonText::get) {
             return Ok(());
         }
         *value = json.map(SetValue::new);

@@ -6,11 +6,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::error::ClientResult;
+use crate::error::{ClientFailure, ClientResult};
 use crate::json::{decode, encode};
 
 fn echo<T: Serialize + DeserializeOwned>(text: &str) -> ClientResult<String> {
-    let value: T = decode(serde_json::from_str(text).unwrap())?;
+    // The reader of a frame or of a POST reports this error.
+    let body = serde_json::from_str(text).map_err(|it| ClientFailure::invalid(it.to_string()))?;
+    let value: T = decode(body)?;
     Ok(encode(&value, usize::MAX).unwrap().get().to_owned())
 }
 

@@ -23,7 +23,9 @@ pub(super) fn ec_key(id: &'static str) -> MockKey {
     MockKey(
         id,
         Algorithm::ES256,
-        EncodingKey::from_ec_der(KeyPair::generate().unwrap().serialized_der()),
+        EncodingKey::from_ec_der(
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialized_der(),
+        ),
     )
 }
 
@@ -303,12 +305,13 @@ async fn nested_header_of_a_token_overflows_no_stack() {
 pub(super) async fn sign_in_with_metadata(json: &str) -> Option<User> {
     let secret = [1; 32];
     let registered = r#"{"iss":"app","aud":"app","sub":"ada","exp":4000000000,"metadata":"#;
-    let claims =
-        serde_json::value::RawValue::from_string([registered, json, "}"].concat()).unwrap();
+    let parts = [r#"{"alg":"HS256"}"#, &[registered, json, "}"].concat()];
+    let message = parts.map(|part| BASE64URL_NOPAD.encode(part.as_bytes())).join(".");
+    let key = EncodingKey::from_secret(&secret).unwrap();
+    let signature = jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::HS256).unwrap();
 
     let jwt = Jwt::secret(secret, "app", "app").unwrap().claims(["org"]);
-    let key = EncodingKey::from_secret(&secret).unwrap();
-    let token = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &key).unwrap();
+    let token = format!("{message}.{signature}");
     jwt.authenticate(token).await.unwrap()
 }
 

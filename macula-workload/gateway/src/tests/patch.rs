@@ -3,7 +3,6 @@
 use std::process::Command;
 
 use macula_core::random::SeededRng;
-use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use test_needs::needs;
 
@@ -40,7 +39,8 @@ fn patch_turns_any_version_into_the_next_one() {
     let unchanged = "x".repeat(4_000);
     for seed in 0..1_000 {
         let mut random = SeededRng::from_seed(seed);
-        let mut version = || to_raw_value(&(&unchanged, random_value(&mut random, 3))).unwrap();
+        let mut version =
+            || serde_json::to_string(&(&unchanged, random_value(&mut random, 3))).unwrap();
         let old = version();
         let new = version();
 
@@ -51,15 +51,14 @@ fn patch_turns_any_version_into_the_next_one() {
 
 #[test]
 fn other_order_of_keys_is_no_change() {
-    let raw = |text| serde_json::from_str::<&RawValue>(text).unwrap();
-    let change = diff(raw(r#"[{"a":1,"b":2}]"#), raw(r#"[{"b":2,"a":1}]"#), LATEST);
+    let change = diff(r#"[{"a":1,"b":2}]"#, r#"[{"b":2,"a":1}]"#, LATEST);
     assert!(matches!(change, ViewChange::None), "{change:?}");
 }
 
 /// Returns the operations between two versions, and the length of their frame.
 fn patch_of(old: &Value, new: &Value) -> (Value, usize) {
-    let old = to_raw_value(old).unwrap();
-    let new = to_raw_value(new).unwrap();
+    let old = serde_json::to_string(old).unwrap();
+    let new = serde_json::to_string(new).unwrap();
     check_patch(&old, &new);
 
     match diff(&old, &new, LATEST) {
@@ -185,8 +184,8 @@ fn cpu_time_of_diff(old: &[u64], new: &[u64]) -> u64 {
         let times = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
         times.split(' ').next().unwrap().parse::<u64>().unwrap()
     };
-    let old = to_raw_value(old).unwrap();
-    let new = to_raw_value(new).unwrap();
+    let old = serde_json::to_string(old).unwrap();
+    let new = serde_json::to_string(new).unwrap();
 
     let start = cpu_time();
     diff(&old, &new, LATEST);

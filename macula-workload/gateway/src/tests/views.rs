@@ -57,7 +57,7 @@ async fn equal_requests_share_a_view_until_the_last_one_ends() {
         let opened = table.open(&site.node, &site.shared.cx.limits, to, ListItems, client);
         let mut frames = opened.unwrap().frames;
         let Some(GatewayFrame::Value { value }) = frames.next().await else { panic!("no value") };
-        (frames, value)
+        (frames, value.0)
     };
     let (first, mut second, other) = (open("a").await, open("a").await, open("b").await);
     assert!(Arc::ptr_eq(&first.1, &second.1) && !Arc::ptr_eq(&first.1, &other.1));

@@ -1,7 +1,6 @@
 //! Latest version of a view, with the patches that have led to it.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use macula_workload::ErrorCode;
 use tokio::sync::watch;
@@ -36,7 +35,7 @@ pub(super) fn publish(
     let last = versions.borrow();
     let change = match (&last.value, &value) {
         _ if last.number == 0 => ViewChange::Whole,
-        (Ok(old), Ok(new)) => patch::diff(old, new, revision),
+        (Ok(old), Ok(new)) => patch::diff(old.get(), new.get(), revision),
         (Err(old), Err(new)) if old.code == new.code => ViewChange::None,
         _ => ViewChange::Whole,
     };
@@ -45,7 +44,7 @@ pub(super) fn publish(
     match change {
         ViewChange::None => {}
         ViewChange::Patch(ops) => {
-            versions.send_modify(|last| last.advance(value, Some(ops.into())));
+            versions.send_modify(|last| last.advance(value, Some(ops)));
         }
         ViewChange::Whole => versions.send_modify(|last| last.advance(value, None)),
     }
@@ -77,7 +76,7 @@ impl ViewVersion {
             Ok(_) if let Some(ops) = sent.and_then(|sent| self.patch_since(sent)) => {
                 return GatewayFrame::Patch { ops };
             }
-            Ok(value) => return GatewayFrame::Value { value: Arc::clone(value) },
+            Ok(value) => return GatewayFrame::Value { value: value.clone() },
             Err(failure) => failure.clone(),
         };
 
@@ -96,7 +95,7 @@ impl ViewVersion {
         match missed {
             0 => None,
             1 => self.patches.back().cloned(),
-            _ => patch::concat(self.patches.range(first..).map(Arc::as_ref)).map(Into::into),
+            _ => patch::concat(self.patches.range(first..)),
         }
     }
 

@@ -9,17 +9,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::LazyLock;
 
+use macula_tests::builds;
 use serde_json::Value;
 use test_needs::needs;
 
 /// The latest build of this library that the compiler accepts. The folder also has those of other features and compilers.
 static LIBRARY: LazyLock<PathBuf> = LazyLock::new(|| {
-    let folder = std::fs::read_dir(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
-    let mut builds: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
-    builds.retain(|path| {
-        let name = path.file_name().unwrap().to_string_lossy();
-        name.starts_with("libmacula_workload-") && name.ends_with(".rlib")
-    });
+    let library = |build: PathBuf| {
+        let file = format!("out/libmacula_workload-{}.rlib", build.file_name()?.display());
+        Some(build.join(file)).filter(|file| file.exists())
+    };
+    let mut builds: Vec<_> = builds::all().into_iter().filter_map(library).collect();
     builds.sort_by_key(|path| path.metadata().unwrap().modified().unwrap());
     let is_accepted =
         |build: &PathBuf| compile("rustc", build, "pub use macula_workload;").status.success();
@@ -37,7 +37,7 @@ fn compile(compiler: &str, library: &Path, program: &str) -> Output {
             "--error-format=json",
         ])
         .arg(format!("--extern=macula_workload={}", library.display()))
-        .arg(format!("-Ldependency={}", library.parent().unwrap().display()))
+        .args(builds::search_options())
         .current_dir(std::env::temp_dir());
     let mut process =
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();

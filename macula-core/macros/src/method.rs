@@ -224,7 +224,7 @@ pub(crate) fn replace_attributes(item: &mut ImplItemFn) {
     item.attrs.retain(|attribute| {
         !is_one_of(attribute, &["request"]) && !is_one_of(attribute, &TYPE_ATTRIBUTES)
     });
-    item.attrs.push(parse_quote!(#[allow(clippy::unused_async, reason = "a request is async")]));
+    item.attrs.push(parse_quote!(#[allow(clippy::unused_async, clippy::unused_async_trait_impl, reason = "a request is async")]));
     for parameter in &mut item.sig.inputs {
         if let FnArg::Typed(parameter) = parameter {
             parameter.attrs.retain(|attribute| is_one_of(attribute, &PARAMETER_ATTRIBUTES));

@@ -349,7 +349,7 @@ fn hash_of(key: &str) -> MessageHash {
 pub(crate) enum SettledMessages<'a> {
     All,
     To(&'a EntityAddress),
-    /// Those to an entity that are not on a server which is down.
+    /// Messages to an entity that are not on a server which is down.
     AvailableTo(&'a EntityAddress),
 }
 

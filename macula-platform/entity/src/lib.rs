@@ -108,7 +108,7 @@ pub use service::EntityService;
 pub use store::embedded::EmbeddedStore;
 pub use store::ownership::OWNER_KEY;
 pub use store::selection::EntityStores;
-pub use store::servers::{PartitionSet, StoreServer, StoreServerId, StoreServers};
+pub use store::servers::{PartitionServer, PartitionSet, StoreServerId, StoreServers};
 pub use store::{
     EntityStore, RowPage, RowRange, SharedEntityStore, StoreCommit, StoreFinding, StoreFuture,
 };

@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
 use parking_lot::Mutex;
+use redb::StorageBackend;
 use redb::backends::InMemoryBackend;
-use redb::{BackendError, StorageBackend};
 
+pub(crate) use self::interface::BackendResult;
 pub use crate::os::disk_space;
 pub use ballast::VolumeUsage;
 pub use folder::Folder;
@@ -35,9 +36,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Maximum delay before a write to a full disk is tried again.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
-
-/// Result of an operation of a file.
-pub(crate) type BackendResult<T> = Result<T, BackendError>;
 
 /// Growing delay between attempts to write to a full disk.
 #[derive(Debug, Clone, Copy, Default)]

@@ -18,17 +18,29 @@ export type Author =
   | {
       role: "tool";
     }
+  /**
+   * The service itself, which notes an event such as an approval.
+   */
   | {
       role: "system";
     };
 export type Step =
+  /**
+   * The customer may write.
+   */
   | {
       name: "open";
     }
+  /**
+   * The model writes, and the page follows the output of this job.
+   */
   | {
       job: string;
       name: "answering";
     }
+  /**
+   * The model has asked for a tool in the message with the index `request`.
+   */
   | {
       deadline_ms: number;
       name: "approval";
@@ -39,6 +51,9 @@ export type Step =
       job: string;
       name: "running_tool";
     }
+  /**
+   * The model or the tool has failed.
+   */
   | {
       name: "needs_staff";
     }
@@ -88,7 +103,7 @@ export interface Api {
       };
     };
   };
-  procedures: {[key: string]: never};
+  procedures: { [key: string]: never };
   queues: {
     erasure: {
       body: ErasureInput;
@@ -100,7 +115,7 @@ export interface Api {
       value: null;
     };
   };
-  topics: {[key: string]: never};
+  topics: { [key: string]: never };
   views: {
     conversation: {
       Latest: {
@@ -123,7 +138,7 @@ export interface Api {
       };
     };
   };
-  work: {[key: string]: never};
+  work: { [key: string]: never };
 }
 /**
  * Request for `Conversation::decide`, stored as `Decide`.
@@ -213,6 +228,8 @@ export interface Summary {
 export interface Tokens {
   /**
    * During a deploy, a server of the first release replies without this field.
+   *
+   * @default 0
    */
   today: number;
   total: number;

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use crate::path::Path;
 use crate::proto::KILL_GRACE;
 
-/// Maximum number of links that are followed upwards, because ractor allows links in a circle.
+/// Maximum number of links that are followed upwards. Links can change meanwhile, so the walk needs an end of its own.
 pub(super) const DEPTH_MAX: usize = 64;
 
 /// Number of noted actors below which ended ones are not removed.
@@ -88,7 +88,7 @@ impl LinkedActors {
 
 /// Returns some actors, and all that are linked below them.
 pub(super) fn with_descendants(mut pending: Vec<ActorCell>) -> Vec<ActorCell> {
-    // ractor allows links in a circle, and each actor has one supervisor. So a circle leads to a first actor again.
+    // A link that changes during the walk can lead to a first actor again.
     let first: HashSet<ActorId> = pending.iter().map(ActorCell::get_id).collect();
     let mut actors = Vec::new();
     while let Some(actor) = pending.pop() {
@@ -99,7 +99,7 @@ pub(super) fn with_descendants(mut pending: Vec<ActorCell>) -> Vec<ActorCell> {
     actors
 }
 
-/// Actors that are killed at the drop. ractor does not kill those that drain or have lost their link.
+/// Actors that are killed at the drop. ractor does not kill those that have lost their link.
 struct DrainingActors(Vec<ActorCell>);
 
 impl Drop for DrainingActors {

@@ -72,7 +72,7 @@ impl<M: Message> Worker<AdoptedActor<M>> {
 
 /// Actor that is killed when this value is dropped. The worker's incarnation lasts until the actor has ended.
 ///
-/// A link is not enough: it does not exist during the start, and ractor does not kill a linked actor that is draining.
+/// A link is not enough: it does not exist during the start, and ractor does not kill a linked actor that is stopping.
 #[expect(unnameable_types, missing_debug_implementations, reason = "only ractor holds the state")]
 pub struct OwnedActor<M> {
     actor: ActorRef<M>,

@@ -200,9 +200,10 @@ impl WaitingLinks {
 
     /// Removes the first links of a pair that has no round.
     fn begin_round(&mut self) -> Option<(ServerPair, Vec<MessageLink>)> {
-        let (&pair, queue) = self.by_pair.iter_mut().find(|(pair, _)| !self.busy.contains(pair))?;
-        let links: Vec<_> = queue.drain(..queue.len().min(ROUND_LINKS_MAX)).collect();
-        if queue.is_empty() {
+        let (&pair, waiting) =
+            self.by_pair.iter_mut().find(|(pair, _)| !self.busy.contains(pair))?;
+        let links: Vec<_> = waiting.drain(..waiting.len().min(ROUND_LINKS_MAX)).collect();
+        if waiting.is_empty() {
             self.by_pair.remove(&pair);
         }
 

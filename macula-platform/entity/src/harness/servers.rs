@@ -14,8 +14,8 @@ use crate::limits::SHARDS;
 use crate::rows::outbox::OUTBOX;
 use crate::store::keys::after;
 use crate::{
-    EntityStore, EntityStoreError, PartitionSet, RowPage, RowRange, StoreCommit, StoreFuture,
-    StorePartition, StoreServer, StoreServerId, StoreServers,
+    EntityStore, EntityStoreError, PartitionServer, PartitionSet, RowPage, RowRange, StoreCommit,
+    StoreFuture, StorePartition, StoreServerId, StoreServers,
 };
 
 /// Number of the coordinator. Those of the workers follow.
@@ -223,7 +223,11 @@ impl EntityStore for SpreadStore {
         let places = self.known_places.lock();
         let workers = BTreeSet::from_iter(places.iter().copied()).into_iter().map(|id| {
             let own = (0..SHARDS).filter(|number| places[usize::from(*number)] == id);
-            StoreServer { id: StoreServerId(id), partitions: own.collect(), failure: failure(id) }
+            PartitionServer {
+                id: StoreServerId(id),
+                partitions: own.collect(),
+                failure: failure(id),
+            }
         });
         let coordinator_failure = failure(COORDINATOR);
         Some(Arc::new(StoreServers { workers: workers.collect(), coordinator_failure }))

@@ -37,7 +37,7 @@ enum ScanPace {
 enum ScanScope {
     All,
     Only(PartitionSet),
-    /// Those whose servers work. These are the partitions that all pages so far have covered.
+    /// Partitions whose servers work, and which all pages so far have covered.
     Available(PartitionSet),
 }
 

@@ -10,7 +10,7 @@ pub struct StoreServerId(pub u32);
 
 /// Server that has the rows and fences of some partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoreServer {
+pub struct PartitionServer {
     /// Number of the server.
     pub id: StoreServerId,
     /// Partitions that no other server has.
@@ -23,7 +23,7 @@ pub struct StoreServer {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreServers {
     /// Servers that together have all partitions.
-    pub workers: Vec<StoreServer>,
+    pub workers: Vec<PartitionServer>,
     /// Reason why the coordinator is down. That server has the id of the store, and the rows and fences of no partition.
     pub coordinator_failure: Option<String>,
 }
@@ -65,7 +65,7 @@ impl FromIterator<u8> for PartitionSet {
 
 impl StoreServers {
     /// Returns the server of a partition.
-    pub(crate) fn of(&self, partition: u8) -> Option<&StoreServer> {
+    pub(crate) fn of(&self, partition: u8) -> Option<&PartitionServer> {
         self.workers.iter().find(|server| server.partitions.contains(partition))
     }
 

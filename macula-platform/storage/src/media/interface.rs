@@ -4,10 +4,13 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use macula_core::network::BoxedFuture;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::ballast::VolumeUsage;
 use super::mark::CopyDetector;
+
+/// Result of an operation of a file.
+pub(crate) type BackendResult<T> = Result<T, BackendError>;
 
 /// Storage of files.
 pub trait FileStorage: Debug + Send + Sync + 'static {

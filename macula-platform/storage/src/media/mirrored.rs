@@ -14,7 +14,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use redb::StorageBackend;
 
 use super::super::checksummed::{self, Damage};
-use super::BackendResult;
+use super::interface::BackendResult;
 
 /// Size of the page before the file, in bytes.
 const PAGE_LEN: u64 = 4_096;

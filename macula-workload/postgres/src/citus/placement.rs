@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
-use macula_platform_entity::{PartitionSet, StoreServer, StoreServerId, StoreServers};
+use macula_platform_entity::{PartitionServer, PartitionSet, StoreServerId, StoreServers};
 use parking_lot::Mutex;
 use tokio_postgres::Row;
 
@@ -102,7 +102,7 @@ impl CitusPlacement {
     }
 
     pub(super) fn describe(&self) -> StoreServers {
-        let workers = self.workers.iter().map(|placed| StoreServer {
+        let workers = self.workers.iter().map(|placed| PartitionServer {
             id: StoreServerId(placed.address.as_ref().map_or(0, |it| it.group.cast_unsigned())),
             partitions: placed.partitions,
             failure: placed.server.failure(),

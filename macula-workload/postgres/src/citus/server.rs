@@ -1,4 +1,4 @@
-//! One server of a Citus cluster: the way to it, and whether it is down.
+//! Server of a Citus cluster: the way to it, and whether it is down.
 //!
 //! An operation that fails or takes long starts a *probe*. The server is down if the probe fails and no operation gets a response
 //! meanwhile. Operations then fail at once, and the probes go on until one succeeds. A worker that this node cannot reach is not
@@ -46,7 +46,7 @@ pub(super) enum ServerRoute {
     Direct,
     /// The direct way fails for this reason.
     Relayed(Arc<str>),
-    /// This text names the server, and says why it is down.
+    /// The text names the server, and says why it is down.
     Down(Arc<str>),
 }
 

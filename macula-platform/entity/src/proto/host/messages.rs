@@ -62,7 +62,7 @@ pub(crate) enum ActorEvent {
 pub(crate) enum InboxRead {
     /// None, because their arrival causes another read.
     Usual,
-    /// Those on the servers that work, because they may be older than a reminder or an expiry that is overdue.
+    /// Messages on the servers that work, because they may be older than a reminder or an expiry that is overdue.
     BeforeLateTimer,
     /// All, because a deletion has closed the entity, and has to drop them.
     OfClosedEntity,
@@ -117,7 +117,7 @@ pub(crate) enum Input {
     Waiters(EntityAddress, CallResponder),
     Volatile(Box<VolatileQuery>, CallResponder),
     Notify(Vec<EntityAddress>),
-    /// These entities have got messages from the outbox.
+    /// Entities that have got messages from the outbox.
     Forwarded(Vec<EntityAddress>),
     /// Asks whether the host has a shard, with or without an epoch.
     HasShard(ShardId, CallResponder),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::address::ShardId;
-use crate::store::servers::{StoreServer, StoreServerId, StoreServers};
+use crate::store::servers::{PartitionServer, StoreServerId, StoreServers};
 
 /// Servers of the store; `None` if it has only one.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -23,7 +23,7 @@ impl ShardServers {
         self.of(shard)?.failure.as_deref()
     }
 
-    fn of(&self, shard: &ShardId) -> Option<&StoreServer> {
+    fn of(&self, shard: &ShardId) -> Option<&PartitionServer> {
         self.0.as_ref()?.of(shard.number)
     }
 }

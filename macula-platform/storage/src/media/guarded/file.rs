@@ -14,8 +14,8 @@ use redb::StorageBackend;
 use redb::backends::FileBackend;
 
 use super::{Displacement, FolderGuard, identity_at};
-use crate::media::BackendResult;
 use crate::media::folder::options;
+use crate::media::interface::BackendResult;
 use crate::os::{self, FileIdentity};
 
 /// Maximum number of bytes of the last write that are compared.

@@ -27,14 +27,14 @@ export interface Api {
       };
     };
   };
-  procedures: {[key: string]: never};
+  procedures: { [key: string]: never };
   queues: {
     summary: {
       body: SummaryInput;
       value: string;
     };
   };
-  topics: {[key: string]: never};
+  topics: { [key: string]: never };
   views: {
     wall: {
       Notes: {
@@ -42,7 +42,7 @@ export interface Api {
       };
     };
   };
-  work: {[key: string]: never};
+  work: { [key: string]: never };
 }
 /**
  * Request for `Wall::post`, stored as `Post`.

@@ -25,6 +25,8 @@ pub struct PostgresServer {
     programs: PathBuf,
     folder: PathBuf,
     port: u16,
+    /// Lines of the configuration that a standby needs too.
+    further: &'static str,
 }
 
 /// Returns a free port that no other server of this process has got.
@@ -51,11 +53,11 @@ impl PostgresServer {
     }
 
     /// Starts a server with further lines of settings.
-    fn with_settings(tls: Option<(&str, &str)>, further: &str) -> io::Result<Self> {
-        let server = Self::without_data()?;
+    fn with_settings(tls: Option<(&str, &str)>, further: &'static str) -> io::Result<Self> {
+        let server = Self::without_data(further)?;
         server
             .run("initdb", &["--pgdata=data", "--auth=trust", "--username=macula", "--no-sync"])?;
-        let mut settings = server.settings() + further;
+        let mut settings = server.settings();
         if let Some((certificate, key)) = tls {
             server.write("server.crt", certificate)?;
             server.write("server.key", key)?;
@@ -72,7 +74,7 @@ impl PostgresServer {
     ///
     /// If it does not start.
     pub fn standby(&self) -> io::Result<Self> {
-        let (standby, url) = (Self::without_data()?, self.url());
+        let (standby, url) = (Self::without_data(self.further)?, self.url());
         standby.run(
             "pg_basebackup",
             &["--pgdata=data", "--checkpoint=fast", "--no-sync", "--dbname", &url],
@@ -160,7 +162,7 @@ impl PostgresServer {
         self.run("/bin/sh", &["-ec", &format!("{environment}\n{script}")])
     }
 
-    fn without_data() -> io::Result<Self> {
+    fn without_data(further: &'static str) -> io::Result<Self> {
         let versions = std::fs::read_dir(VERSIONS)
             .into_iter()
             .flatten()
@@ -179,7 +181,7 @@ impl PostgresServer {
         let folder =
             std::env::temp_dir().join(format!("macula-postgres-{}-{port}", std::process::id()));
         std::fs::create_dir(&folder)?;
-        let server = Self { programs, folder, port };
+        let server = Self { programs, folder, port, further };
         give_away(&server.folder)?;
         Ok(server)
     }
@@ -187,8 +189,8 @@ impl PostgresServer {
     /// A prepared transaction lets a test hold a lock without a session.
     fn settings(&self) -> String {
         format!(
-            "listen_addresses = '127.0.0.1'\nport = {}\nunix_socket_directories = ''\nmax_prepared_transactions = 1\n",
-            self.port
+            "listen_addresses = '127.0.0.1'\nport = {}\nunix_socket_directories = ''\nmax_prepared_transactions = 1\n{}",
+            self.port, self.further
         )
     }
 

@@ -66,7 +66,7 @@ const EARLIER_WORKER_RULES: [DatabaseRule; 2] = [
 
 const COPY_ADVICE: &str = "name a new schema in `entities.postgres_next_url_file`, and run `macula entity copy --to postgres-next`";
 
-const WORKER_ADVICE: &str = "start the worker, promote its standby and run `citus_update_node`, or let the role log in there";
+const WORKER_ADVICE: &str = "start the worker, or promote its standby and run `citus_update_node`. If it runs, check the login of the role and `max_connections` there";
 
 const IDLE_WORKER: DatabaseRule = DatabaseRule {
     condition: "SELECT EXISTS (SELECT FROM pg_dist_node WHERE noderole = 'primary' AND isactive AND shouldhaveshards

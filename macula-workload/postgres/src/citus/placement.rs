@@ -20,7 +20,7 @@ use crate::settings::DatabaseHost;
 /// Age from which a check of the store reads the placement again. A statement for a former place causes a read at once.
 const AGE_MAX: Duration = Duration::from_secs(30);
 
-/// The same while a worker is down, because its standby may have taken over at another address.
+/// The same while a worker is down or relayed, because its standby may have taken over at another address.
 const AGE_IN_OUTAGE_MAX: Duration = Duration::from_secs(1);
 
 /// Group of the coordinator, which may also have shard tables.
@@ -131,7 +131,7 @@ impl PlacementCache {
 
     pub(super) async fn update_if_due(&self, connection: &DatabaseConnection) -> Result<(), Error> {
         let has_outage =
-            self.current().is_some_and(|it| it.all().any(|it| it.server.failure().is_some()));
+            self.current().is_some_and(|it| it.all().any(|it| it.server.is_unreachable()));
         let age_max = if has_outage { AGE_IN_OUTAGE_MAX } else { AGE_MAX };
 
         let mut read_at = self.read_at.lock().await;

@@ -107,6 +107,11 @@ impl CitusServer {
         }
     }
 
+    /// Returns true if the direct way to the server has failed.
+    pub(super) fn is_unreachable(&self) -> bool {
+        matches!(*self.state.route.borrow(), ServerRoute::Relayed(_) | ServerRoute::Down(_))
+    }
+
     pub(super) fn set_relay_call(&self, call: Arc<str>) {
         if let Some(relay) = &self.state.access.relay {
             *relay.call.lock() = call;

@@ -1,5 +1,7 @@
 //! Tables on Citus: commits that go straight to a worker or are relayed, moves, and servers that fail.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use macula_platform_entity::{
     EntityStore as _, EntityStoreError, SharedEntityStore as _, StoreCommit,
@@ -122,6 +124,33 @@ async fn citus_worker_serves_without_any_other_server() {
 
     cluster.workers[1].resume().unwrap();
     until_ok(async || other.write(&store, "back").await).await;
+}
+
+#[needs(citus)]
+#[tokio::test]
+async fn citus_worker_at_a_new_address_is_soon_reached_without_the_coordinator() {
+    let cluster = CitusCluster::start(2).unwrap();
+    let folder = TestFolder::new();
+    let store = open(&folder, &cluster).await;
+    let [row, _] = rows_at_workers(&store, &cluster).await;
+
+    let worker = &cluster.workers[0];
+    let standby = worker.standby().unwrap();
+    worker.crash().unwrap();
+    standby.sql("SELECT pg_promote()").unwrap();
+    let [old, new] = [worker.port(), standby.port()];
+    let update = format!(
+        "SELECT citus_update_node(nodeid, '127.0.0.1', {new}) FROM pg_dist_node WHERE nodeport = {old}"
+    );
+    cluster.coordinator.sql(&update).unwrap();
+
+    // The coordinator relays to the new address, so the node does not see the worker as down. A host checks its store every 2 s.
+    until_ok(async || row.write(&store, "relayed").await).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    store.id().await.unwrap();
+
+    cluster.coordinator.crash().unwrap();
+    row.write(&store, "direct").await.unwrap();
 }
 
 #[needs(citus)]

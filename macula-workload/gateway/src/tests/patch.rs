@@ -64,7 +64,7 @@ fn patch_of(old: &Value, new: &Value) -> (Value, usize) {
     match diff(&old, &new, LATEST) {
         ViewChange::Patch(ops) => {
             let operations = ops.get().parse().unwrap();
-            (operations, GatewayFrame::Patch { ops: ops.into() }.encode(Some(1)).len())
+            (operations, GatewayFrame::Patch { ops }.encode(Some(1)).len())
         }
         ViewChange::None => (json!([]), 0),
         ViewChange::Whole => panic!("the whole value is sent for\n{old}\n{new}"),

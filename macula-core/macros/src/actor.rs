@@ -290,6 +290,7 @@ impl ActorBlock<'_> {
                     match message.0 { #(#checks),* }
                 }
 
+                #[allow(clippy::unused_async_trait_impl, reason = "an actor need not have a stop")]
                 async fn __stop(&mut self, _cx: &#module::ActorContext<Self>) -> ::core::result::Result<(), __generated::ActorProcessingErr> {
                     #stop
                     ::core::result::Result::Ok(())

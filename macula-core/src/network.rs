@@ -17,8 +17,8 @@ use crate::features::FeatureSet;
 use crate::identity::NodeId;
 
 pub use caller::{
-    Caller, CallerRights, GuardedData, JOIN_CLUSTER, OPERATOR, PartPath, ReservedOperation, VOTER,
-    VotingRight,
+    Caller, CallerRights, ENROLMENT_KEYS, GuardedData, JOIN_CLUSTER, OPERATOR, PartPath,
+    ReservedOperation, VOTER, VotingRight,
 };
 
 /// Boxed future that the traits of this module return.

@@ -12,11 +12,12 @@ use time::OffsetDateTime;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
 use zeroize::Zeroizing;
 
-use super::certificate::{
-    Certificate, ED25519_SPKI, MalformedCertificate, RESERVES_OPERATIONS, ROLE, Validity, read_pem,
-};
+use super::certificate::{Certificate, ED25519_SPKI, MalformedCertificate, Validity, read_pem};
+use super::issuer_scope::IssuerScope;
 use super::keypair::{InvalidKey, Keypair, NoEntropy};
 use super::node_id::NodeId;
+use super::node_serial::NodeSerial;
+use super::uris;
 
 /// The longest name of a realm or a role, in bytes.
 const NAME_LEN_MAX: usize = 64;
@@ -29,6 +30,11 @@ const CRL_LABEL: &str = "X509 CRL";
 #[error("invalid name {0:?}: use 1 to 64 letters, digits or `- _ .`")]
 pub struct InvalidRealm(String);
 
+/// Error for a name that a certificate cannot give to a node.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("invalid node name {0:?}: use 1 to 64 letters, digits, `-` or `_`")]
+pub struct InvalidNodeName(String);
+
 /// Error from issuing a certificate or a revocation list. Nothing was issued.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -36,6 +42,12 @@ pub enum IssueError {
     /// Invalid name of a realm or a role.
     #[error(transparent)]
     Name(#[from] InvalidRealm),
+    /// Invalid name of a node.
+    #[error(transparent)]
+    NodeName(#[from] InvalidNodeName),
+    /// Role that the certificate of the issuer does not allow it to give.
+    #[error("the issuer may not give the role {0:?}")]
+    Role(String),
     /// Validity that ends before it begins, or after the year 9999.
     #[error(
         "invalid validity period: it begins on {}, and ends on {}",
@@ -79,7 +91,46 @@ pub struct Revocation {
     pub at: Duration,
 }
 
-/// Certificate authority of a realm, which issues and revokes the certificates of its nodes.
+/// Node with the name and the roles that a certificate gives to it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeSubject {
+    /// Public key of the node.
+    pub node: NodeId,
+    /// [Name](check_node_name) of the node, which access rules can refer to.
+    pub name: Option<String>,
+    /// Roles of the node.
+    pub roles: Vec<String>,
+}
+
+impl NodeSubject {
+    /// Reads the subject of a certificate. Nothing is verified.
+    ///
+    /// # Errors
+    ///
+    /// [`MalformedCertificate`].
+    pub fn of(certificate: &Certificate) -> Result<Self, MalformedCertificate> {
+        let fields = certificate.parse()?;
+        Ok(Self { node: fields.node_id, name: certificate.node_name(), roles: fields.roles })
+    }
+
+    fn unnamed(node: NodeId, roles: &[&str]) -> Self {
+        Self { node, name: None, roles: roles.iter().map(|role| (*role).to_owned()).collect() }
+    }
+
+    /// Returns the alternative names that stand for the node, its name and its roles.
+    pub(super) fn alternative_names(&self) -> Result<Vec<SanType>, IssueError> {
+        let mut names = vec![SanType::DnsName(format!("{}.macula", self.node).try_into()?)];
+        for role in &self.roles {
+            names.push(uri(uris::ROLE, check_name(role)?)?);
+        }
+        if let Some(name) = &self.name {
+            names.push(uri(uris::NAME, check_node_name(name)?)?);
+        }
+        Ok(names)
+    }
+}
+
+/// Certificate authority of a realm, or an issuer below it. An authority issues and revokes the certificates of nodes.
 #[derive(derive_more::Debug)]
 #[debug("Authority({realm:?})")]
 pub struct Authority {
@@ -118,7 +169,7 @@ impl Authority {
         key: Keypair,
         valid: Validity,
     ) -> Result<Self, IssueError> {
-        Self::create(realm, key, valid, &[RESERVES_OPERATIONS])
+        Self::create(realm, key, valid, &[uris::RESERVES_OPERATIONS])
     }
 
     /// Creates an authority whose certificate has these URIs as alternative names. The extension is not
@@ -127,14 +178,15 @@ impl Authority {
         realm: &str,
         key: Keypair,
         valid: Validity,
-        uris: &[&str],
+        marks: &[&str],
     ) -> Result<Self, IssueError> {
         let realm = check_name(realm)?.to_owned();
         let mut params = params(&realm, valid)?;
-        for uri in uris {
-            params.subject_alt_names.push(SanType::URI(uri.parse()?));
+        for mark in marks {
+            params.subject_alt_names.push(uri(mark, "")?);
         }
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        // One issuer may stand between the realm and a node.
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
 
         let certificate = params.self_signed(&Signer::new(&key))?;
@@ -216,7 +268,91 @@ impl Authority {
         valid: Validity,
         roles: &[&str],
     ) -> Result<Certificate, IssueError> {
-        let params = leaf(node, valid, roles)?;
+        self.issue_for(&NodeSubject::unnamed(node, roles), valid)
+    }
+
+    /// Issues a certificate that may also give the node a name.
+    ///
+    /// # Errors
+    ///
+    /// [`IssueError`].
+    pub fn issue_for(
+        &self,
+        subject: &NodeSubject,
+        valid: Validity,
+    ) -> Result<Certificate, IssueError> {
+        self.sign(&leaf(subject, valid)?, subject.node)
+    }
+
+    /// Issues a certificate as an [issuer](Self::delegate). The node should renew it at `renew_at`, since the Unix epoch.
+    ///
+    /// The serial number [stands for the node](NodeSerial), so one entry of a list revokes all such certificates.
+    ///
+    /// # Errors
+    ///
+    /// [`IssueError::Role`] for a role outside of the issuer's scope, or another [`IssueError`].
+    pub fn issue_renewable(
+        &self,
+        subject: &NodeSubject,
+        valid: Validity,
+        renew_at: Duration,
+    ) -> Result<Certificate, IssueError> {
+        let scope = self.certificate.issuer_scope().ok_or(IssueError::NoAuthority)?;
+        if let Some(role) = scope.forbidden_role(subject.node, &subject.roles) {
+            return Err(IssueError::Role(role.to_owned()));
+        }
+
+        let mut params = leaf(subject, valid)?;
+        params.subject_alt_names.push(uri(uris::RENEW_AT, &renew_at.as_secs().to_string())?);
+        let serial = NodeSerial::of(subject.node).with_suffix(random()?);
+        params.serial_number = Some(SerialNumber::from(serial));
+        self.sign(&params, subject.node)
+    }
+
+    /// Makes a node an issuer: issues the certificate of an intermediate authority for the node's own key.
+    ///
+    /// # Errors
+    ///
+    /// [`IssueError`].
+    pub fn delegate(
+        &self,
+        scope: &IssuerScope,
+        valid: Validity,
+    ) -> Result<Certificate, IssueError> {
+        let mut params = params(&format!("issuer {}", scope.node), valid)?;
+        params.subject_alt_names.push(uri(uris::ISSUER, "")?);
+        for role in &scope.own_roles {
+            params.subject_alt_names.push(uri(uris::ROLE, check_name(role)?)?);
+        }
+        match &scope.roles {
+            None => params.subject_alt_names.push(uri(uris::ISSUES_ALL, "")?),
+            Some(roles) => {
+                for role in roles {
+                    params.subject_alt_names.push(uri(uris::ISSUES, check_name(role)?)?);
+                }
+            }
+        }
+
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        params.use_authority_key_identifier_extension = true;
+        self.sign(&params, scope.node)
+    }
+
+    /// Returns a further certificate of this authority, which [allows issuers](Certificate::allows_issuers) below it. Its
+    /// name, key, validity and rules are those of the present one.
+    ///
+    /// # Errors
+    ///
+    /// [`IssueError`].
+    pub fn certificate_allowing_issuers(&self) -> Result<Certificate, IssueError> {
+        let valid = self.certificate.parse()?.validity;
+        let marks: &[&str] =
+            if self.certificate.reserves_operations() { &[uris::RESERVES_OPERATIONS] } else { &[] };
+        Ok(Self::create(&self.realm, self.key.clone(), valid, marks)?.certificate)
+    }
+
+    fn sign(&self, params: &CertificateParams, node: NodeId) -> Result<Certificate, IssueError> {
         let spki = [&ED25519_SPKI[..], node.as_bytes()].concat();
         let spki = SubjectPublicKeyInfo::from_der(&spki)?;
         let issued = params.signed_by(&spki, &self.issuer()?)?;
@@ -285,7 +421,20 @@ impl Authority {
 ///
 /// [`IssueError`].
 pub fn self_signed(key: &Keypair, valid: Validity) -> Result<Certificate, IssueError> {
-    let issued = leaf(key.node_id(), valid, &[])?.self_signed(&Signer::new(key))?;
+    let params = leaf(&NodeSubject::unnamed(key.node_id(), &[]), valid)?;
+    let issued = params.self_signed(&Signer::new(key))?;
+    Ok(Certificate::from_der(issued.der().to_vec())?)
+}
+
+/// Creates the self-signed certificate with which an [applicant](Certificate::is_applicant) connects.
+///
+/// # Errors
+///
+/// [`IssueError`].
+pub fn applicant_certificate(key: &Keypair, valid: Validity) -> Result<Certificate, IssueError> {
+    let mut params = leaf(&NodeSubject::unnamed(key.node_id(), &[]), valid)?;
+    params.subject_alt_names.push(uri(uris::APPLICANT, "")?);
+    let issued = params.self_signed(&Signer::new(key))?;
     Ok(Certificate::from_der(issued.der().to_vec())?)
 }
 
@@ -305,13 +454,13 @@ pub fn crl_from_pem(text: &str) -> Result<Vec<Vec<u8>>, MalformedCertificate> {
 }
 
 /// Signer of certificates and lists. The library gets signatures, and no copy of the key.
-struct Signer<'a> {
+pub(super) struct Signer<'a> {
     key: &'a Keypair,
     node: NodeId,
 }
 
 impl<'a> Signer<'a> {
-    fn new(key: &'a Keypair) -> Self {
+    pub(super) fn new(key: &'a Keypair) -> Self {
         Self { key, node: key.node_id() }
     }
 }
@@ -332,16 +481,19 @@ impl SigningKey for Signer<'_> {
     }
 }
 
-fn leaf(node: NodeId, valid: Validity, roles: &[&str]) -> Result<CertificateParams, IssueError> {
-    let node = node.to_string();
-    let mut params = params(&node, valid)?;
-    let text = |text: String| rcgen::string::Ia5String::try_from(text);
-    params.subject_alt_names = vec![SanType::DnsName(text(format!("{node}.macula"))?)];
-    for role in roles {
-        let role = check_name(role)?;
-        params.subject_alt_names.push(SanType::URI(text(format!("{ROLE}{role}"))?));
-    }
+fn uri(prefix: &str, value: &str) -> Result<SanType, IssueError> {
+    Ok(SanType::URI(format!("{prefix}{value}").try_into()?))
+}
 
+fn random<const LEN: usize>() -> Result<[u8; LEN], NoEntropy> {
+    let mut bytes = [0_u8; LEN];
+    getrandom::fill(&mut bytes).map_err(|error| NoEntropy(error.to_string()))?;
+    Ok(bytes)
+}
+
+fn leaf(subject: &NodeSubject, valid: Validity) -> Result<CertificateParams, IssueError> {
+    let mut params = params(&subject.node.to_string(), valid)?;
+    params.subject_alt_names = subject.alternative_names()?;
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages =
@@ -351,8 +503,7 @@ fn leaf(node: NodeId, valid: Validity, roles: &[&str]) -> Result<CertificatePara
 }
 
 fn params(common_name: &str, valid: Validity) -> Result<CertificateParams, IssueError> {
-    let mut serial = [0_u8; 16];
-    getrandom::fill(&mut serial).map_err(|error| NoEntropy(error.to_string()))?;
+    let mut serial: [u8; 16] = random()?;
     // Every serial number is positive, and has the same length.
     serial[0] = 0x40 | (serial[0] & 0x3f);
 
@@ -389,6 +540,20 @@ pub fn check_name(text: &str) -> Result<&str, InvalidRealm> {
     let legal = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if text.is_empty() || text.len() > NAME_LEN_MAX || !text.chars().all(legal) {
         return Err(InvalidRealm(text.chars().take(NAME_LEN_MAX).collect()));
+    }
+    Ok(text)
+}
+
+/// Checks a name that a certificate gives to a node: 1 to 64 letters, digits, `-` or `_`.
+///
+/// An access rule puts the name into one segment of a pattern, so the name has no separator.
+///
+/// # Errors
+///
+/// [`InvalidNodeName`].
+pub fn check_node_name(text: &str) -> Result<&str, InvalidNodeName> {
+    if check_name(text).is_err() || text.contains('.') {
+        return Err(InvalidNodeName(text.chars().take(NAME_LEN_MAX).collect()));
     }
     Ok(text)
 }

@@ -7,10 +7,14 @@ use std::time::Duration;
 use data_encoding::BASE64;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
-use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509Certificate};
+use x509_parser::prelude::{
+    FromDer as _, ParsedExtension, SubjectPublicKeyInfo, X509Certificate, X509Extension,
+};
 use x509_parser::time::ASN1Time;
 
+use super::issuer_scope::IssuerScope;
 use super::node_id::{NodeId, Signature};
+use super::uris::{self, Uris};
 
 /// The longest certificate, in bytes.
 pub(super) const DER_LEN_MAX: usize = 64 * 1024;
@@ -23,12 +27,6 @@ const LABEL: &str = "CERTIFICATE";
 
 /// Object identifier of the algorithm Ed25519.
 const ED25519_OID: &str = "1.3.101.112";
-
-/// URI prefix of roles in certificates.
-pub(super) const ROLE: &str = "macula:role:";
-
-/// URI in the certificate of an authority whose realm reserves operations for operators.
-pub(super) const RESERVES_OPERATIONS: &str = "macula:rule:operator";
 
 /// Time by which a certificate's validity begins before its issue, because clocks differ.
 const SKEW: Duration = Duration::from_secs(300);
@@ -201,9 +199,53 @@ impl Certificate {
     #[must_use]
     pub fn reserves_operations(&self) -> bool {
         let Ok(parsed) = self.parsed() else { return false };
-        let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };
-        let is_mark = |name: &GeneralName<'_>| *name == GeneralName::URI(RESERVES_OPERATIONS);
-        parsed.is_ca() && names.value.general_names.iter().any(is_mark)
+        parsed.is_ca() && uris_of(&parsed).has(uris::RESERVES_OPERATIONS)
+    }
+
+    /// Returns the name that the certificate gives to its node, if any. Nothing is verified.
+    #[must_use]
+    pub fn node_name(&self) -> Option<String> {
+        uris_of(&self.parsed().ok()?).node_name()
+    }
+
+    /// Returns the time at which the issuer wants the node to renew the certificate, since the Unix epoch. `None` for a
+    /// certificate of another authority.
+    #[must_use]
+    pub fn renewal_time(&self) -> Option<Duration> {
+        let parsed = self.parsed().ok()?;
+        let seconds = uris_of(&parsed).values(uris::RENEW_AT).next()?.parse().ok()?;
+        Some(Duration::from_secs(seconds))
+    }
+
+    /// Returns the roles that an issuer may give, if this is the certificate of one. Nothing is verified.
+    #[must_use]
+    pub fn issuer_scope(&self) -> Option<IssuerScope> {
+        let parsed = self.parsed().ok()?;
+        let uris = uris_of(&parsed);
+        if !parsed.is_ca() || !uris.has(uris::ISSUER) {
+            return None;
+        }
+
+        let is_limited = !uris.has(uris::ISSUES_ALL);
+        Some(IssuerScope {
+            node: node_of(parsed.public_key()).ok()?,
+            own_roles: uris.values(uris::ROLE).map(str::to_owned).collect(),
+            roles: is_limited.then(|| uris.values(uris::ISSUES).map(str::to_owned).collect()),
+        })
+    }
+
+    /// Returns `true` if the path length of this authority allows an issuer between it and a node.
+    #[must_use]
+    pub fn allows_issuers(&self) -> bool {
+        let Ok(parsed) = self.parsed() else { return false };
+        let Ok(Some(constraints)) = parsed.basic_constraints() else { return false };
+        constraints.value.ca && constraints.value.path_len_constraint != Some(0)
+    }
+
+    /// Returns `true` if the owner of the certificate is no member, and connects only to apply for a certificate.
+    #[must_use]
+    pub fn is_applicant(&self) -> bool {
+        self.parsed().is_ok_and(|parsed| uris_of(&parsed).has(uris::APPLICANT))
     }
 
     fn parsed(&self) -> Result<X509Certificate<'_>, MalformedCertificate> {
@@ -219,29 +261,14 @@ impl Certificate {
     /// [`MalformedCertificate`].
     pub fn parse(&self) -> Result<X509Fields, MalformedCertificate> {
         let parsed = self.parsed()?;
+        let node_id = node_of(parsed.public_key())?;
+        let roles = uris_of(&parsed).values(uris::ROLE).map(str::to_owned).collect();
 
-        let spki = parsed.public_key();
-        let found = spki.algorithm.algorithm.to_id_string();
-        let wrong = || MalformedCertificate::WrongKeyType { found: found.clone() };
-        if found != ED25519_OID {
-            return Err(wrong());
-        }
-        let key = <[u8; 32]>::try_from(&*spki.subject_public_key.data).map_err(|_len| wrong())?;
-        let node_id = NodeId::from_bytes(key).map_err(|_key| wrong())?;
-
-        let mut roles = Vec::new();
         // Only the extension for key usage restricts a key.
         let mut may_sign = true;
         for extension in parsed.extensions() {
-            match extension.parsed_extension() {
-                ParsedExtension::SubjectAlternativeName(names) => {
-                    roles.extend(names.general_names.iter().filter_map(|name| match name {
-                        GeneralName::URI(uri) => uri.strip_prefix(ROLE).map(str::to_owned),
-                        _ => None,
-                    }));
-                }
-                ParsedExtension::KeyUsage(usage) => may_sign = usage.digital_signature(),
-                _ => {}
+            if let ParsedExtension::KeyUsage(usage) = extension.parsed_extension() {
+                may_sign = usage.digital_signature();
             }
         }
 
@@ -273,6 +300,21 @@ impl Certificate {
     pub fn spki_sha256(&self) -> Result<SpkiPin, MalformedCertificate> {
         Ok(SpkiPin(Sha256::digest(self.parsed()?.public_key().raw).into()))
     }
+}
+
+fn uris_of<'a>(certificate: &X509Certificate<'a>) -> Uris<'a> {
+    Uris::of(certificate.extensions().iter().map(X509Extension::parsed_extension))
+}
+
+/// Returns the node that a public key identifies.
+pub(super) fn node_of(spki: &SubjectPublicKeyInfo<'_>) -> Result<NodeId, MalformedCertificate> {
+    let found = spki.algorithm.algorithm.to_id_string();
+    let wrong = || MalformedCertificate::WrongKeyType { found: found.clone() };
+    if found != ED25519_OID {
+        return Err(wrong());
+    }
+    let key = <[u8; 32]>::try_from(&*spki.subject_public_key.data).map_err(|_len| wrong())?;
+    NodeId::from_bytes(key).map_err(|_key| wrong())
 }
 
 /// Returns the contents of all PEM sections. Each one must be complete and labelled `label`:

@@ -11,6 +11,9 @@ pub const OPERATOR: &str = "operator";
 /// Role of the nodes that may add themselves as voters of the cluster.
 pub const VOTER: &str = "voter";
 
+/// Prefix of the keys in which the issuers of a realm record invitations and certificates.
+pub const ENROLMENT_KEYS: &str = "macula/enrolment/";
+
 /// Operation that a realm reserves for some nodes, unless an access rule decides.
 #[derive(Debug, Clone, Copy)]
 pub struct ReservedOperation<'a> {
@@ -135,6 +138,11 @@ pub trait CallerRights: Debug + Send + Sync {
     /// Returns the right of the caller to be a voter.
     fn voting_right(&self) -> VotingRight {
         self.denial_of(JOIN_CLUSTER).map_or(VotingRight::Proven, |_reason| VotingRight::Unproven)
+    }
+
+    /// Returns true if the caller is an issuer of certificates.
+    fn is_issuer(&self) -> bool {
+        false
     }
 
     /// Returns why the caller may not do a reserved operation, or `None` if it may.

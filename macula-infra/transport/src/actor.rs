@@ -275,7 +275,7 @@ fn reverify(peers: &[Arc<PeerHandle>], all: bool, credentials: &Credentials) -> 
         }
 
         // A certificate is valid through the second at which it ends.
-        let expired_at = peer.not_after.saturating_add(Duration::from_secs(1));
+        let expired_at = peer.valid_until().saturating_add(Duration::from_secs(1));
         if expired_at > now {
             next = next.min(expired_at);
         }

@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use binding::Binding;
+pub(super) use dial::dial_error;
 pub use probes::ProbeSockets;
 #[cfg(any(test, feature = "test-util"))]
 pub(super) use quic::quic_limits;
@@ -28,6 +29,7 @@ use shared::Shared;
 pub use tcp::TcpFallback;
 
 use super::admission::ConnectionCounters;
+use super::applicant;
 use super::config::Config;
 use super::connection::Connection;
 use super::connection_ids::IdKey;
@@ -80,6 +82,7 @@ impl Endpoint {
             id_key: IdKey::new(me.credentials.keypair()),
             direct: ConnectionCounters::new(config.admission.clone()),
             relayed: ConnectionCounters::new(config.admission.clone()),
+            applicants: applicant::counters(&config.admission),
             me,
             config,
             sockets,

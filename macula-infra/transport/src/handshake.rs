@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use macula_core::identity::NodeId;
 use macula_core::wire::{Frame, HeaderFlags, Limits, MessageKind, encode_frame, from_body};
+use parking_lot::Mutex;
 use s2n_quic::Connection as Quic;
 use s2n_quic::connection::Handle;
 use s2n_quic::stream::SendStream;
@@ -22,7 +23,7 @@ use super::connection::{Connection, IncomingStreams, TypedStream};
 use super::events::ConnectionProperties;
 use super::lane::{FrameReader, ReadError};
 use super::path::ConnectionPath;
-use super::peer::PeerHandle;
+use super::peer::{PeerHandle, certified_name};
 use super::tls::{
     ALPN_JOIN_PROOF, ChannelBinding, Credentials, JoinContext, JoinCredential, JoinToken,
     PeerVerifyError, VerifiedPeer, proved_node,
@@ -86,7 +87,6 @@ impl From<ReadError> for HelloError {
 /// Connection between its TLS handshake and the hello of both sides.
 struct Handshake<'a> {
     credentials: &'a Credentials,
-    limits: Limits,
     side: Side,
     handle: Handle,
     streams: IncomingStreams,
@@ -108,8 +108,7 @@ pub(super) async fn dial(
     expected: Option<NodeId>,
     limits: Limits,
 ) -> Result<Connection, HelloError> {
-    let mut handshake =
-        Handshake::begin(quic, path, &me.credentials, limits, Side::Dialler, expected)?;
+    let mut handshake = Handshake::begin(quic, path, &me.credentials, Side::Dialler, expected)?;
 
     let JoinCredential { proof, token, is_withheld } = handshake.join_credential();
     let mut hello = Hello {
@@ -125,7 +124,7 @@ pub(super) async fn dial(
     hello.token.zeroize();
     let control_out = sent?;
 
-    let (control, frame) = handshake.receive().await?;
+    let (control, frame) = receive(&mut handshake.streams, limits).await?;
     if frame.kind == kind::TURNED_AWAY {
         let mut rejected: HandshakeRejected = decode(&frame, &limits)?;
         if is_withheld && !rejected.busy {
@@ -149,9 +148,8 @@ pub(super) async fn accept(
     limits: Limits,
     permit: ConnectionPermit,
 ) -> Result<Connection, HelloError> {
-    let mut handshake =
-        Handshake::begin(quic, path, &me.credentials, limits, Side::Acceptor, None)?;
-    let (control, frame) = handshake.receive().await?;
+    let mut handshake = Handshake::begin(quic, path, &me.credentials, Side::Acceptor, None)?;
+    let (control, frame) = receive(&mut handshake.streams, limits).await?;
     expect(&frame, kind::HELLO, "a hello")?;
     let mut hello: Hello = decode(&frame, &limits)?;
 
@@ -202,7 +200,6 @@ impl<'a> Handshake<'a> {
         quic: Quic,
         path: ConnectionPath,
         credentials: &'a Credentials,
-        limits: Limits,
         side: Side,
         expected: Option<NodeId>,
     ) -> Result<Self, HelloError> {
@@ -229,7 +226,6 @@ impl<'a> Handshake<'a> {
         let proved = proved_node(&chain);
         Ok(Self {
             credentials,
-            limits,
             side,
             handle,
             streams,
@@ -240,19 +236,6 @@ impl<'a> Handshake<'a> {
             peer,
             generation,
         })
-    }
-
-    /// Receives the first frame of the peer's control lane. No other stream may come before it.
-    async fn receive(&mut self) -> Result<(FrameReader, Frame), HelloError> {
-        let stream = self.streams.next().await?;
-        let TypedStream::Lane(Lane::Control, mut control) = stream.named(self.limits).await? else {
-            return Err(HelloError::Protocol(
-                "the first stream is not the control lane".to_owned(),
-            ));
-        };
-        let ended = || HelloError::Protocol("the control lane has ended".to_owned());
-        let frame = control.next().await?.ok_or_else(ended)?;
-        Ok((control, frame))
     }
 
     /// Returns what this dialler presents to an acceptor that may require a join token. A peer whose refusal
@@ -332,6 +315,9 @@ impl<'a> Handshake<'a> {
         }
 
         let trusted = self.peer.is_some();
+        // Without a realm, a node could give itself any name.
+        let is_of_realm = trusted && self.credentials.trusts_certificates();
+        let name = if is_of_realm { certified_name(&self.chain) } else { None };
         let (roles, realm, not_after) = match self.peer {
             Some(peer) => (peer.roles, peer.realm, peer.not_after),
             None => (Vec::new(), String::new(), Duration::MAX),
@@ -347,12 +333,14 @@ impl<'a> Handshake<'a> {
             path: self.path,
             listen: hello.listen,
             roles,
+            name,
             uses_realm: *hello.realm,
             realm: realm.into(),
             not_after,
             generation: self.generation,
             join_token,
             chain: self.chain,
+            renewed: Mutex::default(),
             _permit: permit,
         };
 
@@ -361,8 +349,26 @@ impl<'a> Handshake<'a> {
     }
 }
 
+/// Receives the first frame of the peer's control lane. No other stream may come before it.
+pub(super) async fn receive(
+    streams: &mut IncomingStreams,
+    limits: Limits,
+) -> Result<(FrameReader, Frame), HelloError> {
+    let stream = streams.next().await?;
+    let TypedStream::Lane(Lane::Control, mut control) = stream.named(limits).await? else {
+        return Err(HelloError::Protocol("the first stream is not the control lane".to_owned()));
+    };
+    let frame = next_frame(&mut control).await?;
+    Ok((control, frame))
+}
+
+pub(super) async fn next_frame(control: &mut FrameReader) -> Result<Frame, HelloError> {
+    let ended = || HelloError::Protocol("the control lane has ended".to_owned());
+    control.next().await?.ok_or_else(ended)
+}
+
 /// Opens the control lane with its first frame.
-async fn send<T: Serialize>(
+pub(super) async fn send<T: Serialize>(
     handle: &Handle,
     kind: MessageKind,
     body: &T,
@@ -378,7 +384,7 @@ async fn send<T: Serialize>(
     Ok(stream)
 }
 
-fn expect(frame: &Frame, kind: MessageKind, expected: &str) -> Result<(), HelloError> {
+pub(super) fn expect(frame: &Frame, kind: MessageKind, expected: &str) -> Result<(), HelloError> {
     if frame.kind == kind {
         return Ok(());
     }

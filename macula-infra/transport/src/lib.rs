@@ -13,6 +13,8 @@
 mod actor;
 mod admission;
 #[doc(hidden)]
+pub mod applicant;
+#[doc(hidden)]
 pub mod audit;
 mod clock;
 mod close;
@@ -76,7 +78,7 @@ pub use sockets::Sockets;
 pub use tunnel::TunnelConfig;
 pub use wire::{EmptyBody, Goodbye, TWIN_HINT, Twin, UNSUPPORTED, Unsupported, kind};
 #[doc(hidden)]
-pub use {endpoint::ProbeSockets, path::ConnectionPath};
+pub use {endpoint::ProbeSockets, path::ConnectionPath, peer::PeerRenewal};
 
 #[cfg(test)]
 mod tests;

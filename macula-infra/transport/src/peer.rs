@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use macula_core::identity::NodeId;
+use macula_core::identity::{Certificate, NodeId};
+use parking_lot::Mutex;
 use s2n_quic::connection::Handle;
 use s2n_quic::stream::SendStream;
 
@@ -40,25 +41,87 @@ pub struct PeerHandle {
     pub listen: Vec<SocketAddr>,
     /// Roles in the peer's certificate.
     pub roles: Vec<String>,
+    /// Name in the peer's certificate, if the realm has given it one.
+    pub name: Option<Arc<str>>,
     /// Realm whose names the peer announces to use, as the hash of the realm's name.
     pub uses_realm: [u8; 32],
     /// Realm of the peer: the name of the authority that issued its certificate. Empty for a
     /// self-signed certificate, or if the peer is only reported.
     pub realm: Arc<str>,
-    /// End of the validity of the peer's certificate, since the Unix epoch.
+    /// End of the validity of the certificate with which the peer has connected, since the Unix epoch.
     pub not_after: Duration,
     /// Number of trust replacements before the peer was verified.
     pub(super) generation: u64,
     /// Join token that admitted the peer.
     pub(super) join_token: Option<JoinToken>,
     pub(super) chain: CertificateChain,
+    /// Certificates that the peer has sent since the handshake.
+    pub(super) renewed: Mutex<Option<RenewedChain>>,
     pub(super) _permit: Option<ConnectionPermit>,
+}
+
+/// Verified certificates that take the place of those of the handshake.
+pub(super) struct RenewedChain {
+    chain: CertificateChain,
+    not_after: Duration,
+}
+
+/// Effect of a peer's new certificate on its connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum PeerRenewal {
+    /// The connection lasts as long as the later of the two certificates.
+    Accepted,
+    /// The certificate has other roles or another name, which only a new connection can take.
+    NeedsConnection,
+}
+
+/// Returns the name in the first certificate of a chain.
+pub(super) fn certified_name(chain: &[Vec<u8>]) -> Option<Arc<str>> {
+    let leaf = Certificate::from_der(chain.first()?.as_slice()).ok()?;
+    leaf.node_name().map(Arc::from)
 }
 
 impl PeerHandle {
     /// Returns the certificate chain that the peer has presented.
     pub const fn chain(&self) -> &CertificateChain {
         &self.chain
+    }
+
+    /// Returns the certificate chain by which the peer is trusted now: that of the handshake, or a renewed one.
+    #[doc(hidden)]
+    pub fn current_chain(&self) -> CertificateChain {
+        Arc::clone(self.renewed.lock().as_ref().map_or(&self.chain, |renewed| &renewed.chain))
+    }
+
+    /// Returns the end of the [current](Self::current_chain) certificate, since the Unix epoch.
+    pub(super) fn valid_until(&self) -> Duration {
+        self.renewed.lock().as_ref().map_or(self.not_after, |renewed| renewed.not_after)
+    }
+
+    /// Takes a new certificate of the peer, so that the connection outlasts the one of the handshake.
+    ///
+    /// The handshake has proved that the peer owns the key, and the new certificate is for the same key.
+    ///
+    /// # Errors
+    ///
+    /// The [`PeerVerifyError`] of the new certificate. The previous one stays in effect.
+    #[doc(hidden)]
+    pub fn renew(
+        &self,
+        credentials: &Credentials,
+        chain: CertificateChain,
+    ) -> Result<PeerRenewal, PeerVerifyError> {
+        let peer = credentials.judge(self.side, Some(self.node), &chain)?;
+        if peer.roles != self.roles || certified_name(&chain) != self.name {
+            return Ok(PeerRenewal::NeedsConnection);
+        }
+
+        // The check of the connection is planned for the present end, so that end must not become earlier.
+        if peer.not_after > self.valid_until() {
+            *self.renewed.lock() = Some(RenewedChain { chain, not_after: peer.not_after });
+        }
+        Ok(PeerRenewal::Accepted)
     }
 
     /// Opens a stream to the peer.
@@ -118,7 +181,7 @@ impl PeerHandle {
     /// The [`PeerVerifyError`], if it is enforced.
     pub fn reverify(&self, credentials: &Credentials) -> Result<(), PeerVerifyError> {
         let expected = (self.side == Side::Dialler).then_some(self.node);
-        let refusal = match credentials.judge(self.side, expected, &self.chain) {
+        let refusal = match credentials.judge(self.side, expected, &self.current_chain()) {
             Ok(peer) if peer.node != self.node => {
                 PeerVerifyError::FalseClaim { proved: peer.node, claimed: self.node }
             }

@@ -19,16 +19,23 @@ mod lists;
 mod name;
 mod refusal;
 mod revocation;
+mod revocation_set;
 mod rustls_glue;
 mod trust;
 mod verify;
 
+#[doc(hidden)]
+pub use credentials::ApplicantHandler;
 pub use credentials::{
     CertificateChain, Credentials, IncompleteCredentials, KeyAndChain, TrustStatus,
 };
 pub use join_token::{InvalidJoinToken, JoinToken};
 pub use lists::UnusableList;
 pub use refusal::PeerVerifyError;
+#[doc(hidden)]
+pub use revocation_set::{
+    HeldList, LIST_LEN_MAX, LISTS_MAX, ListId, ListRefusal, RevocationSet, SignedList,
+};
 pub use trust::{Enforcement, RealmAuthorities, Trust};
 pub use verify::{VerifiedPeer, verify_peer};
 

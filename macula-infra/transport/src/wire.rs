@@ -74,6 +74,8 @@ pub mod kind {
     pub const UNSUPPORTED: MessageKind = MessageKind(0x08);
     /// Warning that another process has dialled with the identity of the receiver.
     pub const TWIN: MessageKind = MessageKind(0x09);
+    /// The only request of an applicant for a certificate, and the response to it.
+    pub(crate) const APPLICATION: MessageKind = MessageKind(0x0a);
 }
 
 pub use kind::UNSUPPORTED;

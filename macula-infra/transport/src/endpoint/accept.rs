@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::Shared;
 use super::binding::{Binding, BoundNetwork};
 use crate::admission::{ConnectionCounters, ConnectionPermit, HelloGuard};
+use crate::applicant;
 use crate::close::CloseCode;
 use crate::handshake;
 use crate::path::ConnectionPath;
@@ -49,6 +50,19 @@ impl Acceptor {
         let is_punched = binding.udp_socket().is_some_and(|socket| socket.is_invited(address));
         let mut path = ConnectionPath { is_punched, ..binding.path_to(address) };
         close_with_tunnel(&binding, address, &quic, &mut path);
+
+        if let Some(handler) = applicant::handler_of(&quic, &self.shared.me.credentials) {
+            // The limit of applicants takes the place of the limits of members, so that strangers use up none of these.
+            let Some(admitted) = self.shared.applicants.begin_hello(address.ip()) else {
+                return quic.close(CloseCode::Overloaded.to_quic());
+            };
+            let node = self.shared.me.credentials.node();
+            handshakes.spawn(async move {
+                applicant::serve(quic, node, &*handler).await;
+                drop((admitted, path));
+            });
+            return;
+        }
 
         let shared = Arc::clone(&self.shared);
         let incoming = self.shared.incoming.clone();

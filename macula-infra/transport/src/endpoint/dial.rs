@@ -154,7 +154,7 @@ fn condition_of(error: &DialError) -> Option<ConditionKind> {
     })
 }
 
-fn dial_error(failed: HelloError, address: SocketAddr) -> DialError {
+pub(crate) fn dial_error(failed: HelloError, address: SocketAddr) -> DialError {
     let refused = |reason| DialError::RefusedByPeer { address, why: reason };
     match failed {
         HelloError::Refused(refusal) => DialError::Refused { address, refusal },

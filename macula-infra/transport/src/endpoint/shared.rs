@@ -26,6 +26,8 @@ pub(super) struct Shared {
     pub(super) direct: ConnectionCounters,
     /// Relayed connections do not use up the limits of direct ones.
     pub(super) relayed: ConnectionCounters,
+    /// Applicants for certificates have a small limit of their own.
+    pub(super) applicants: ConnectionCounters,
     pub(super) last_socket: AtomicU64,
     /// Cancelled when the endpoint accepts no more connections.
     pub(super) stopping: CancellationToken,

@@ -1,11 +1,13 @@
 //! Certificate and trust of a node, replaced as a whole without a restart.
 
+mod applicants;
+mod revocations;
 mod trust_status;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Display};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -22,12 +24,14 @@ use super::expiry::{self, Reminder};
 use super::join_token::{JoinContext, JoinCredential, JoinToken};
 use super::lists::{self, UnusableList};
 use super::refusal::PeerVerifyError;
+use super::revocation_set::RevocationSet;
 use super::trust::{Enforcement, Trust};
-use super::verify::{VerifiedPeer, verify_own, verify_peer};
+use super::verify::{VerifiedPeer, verify_for_applicant, verify_own, verify_peer};
 use crate::audit::{Audit, DenialRecord};
 use crate::close::Side;
 use crate::metrics;
 
+pub use applicants::ApplicantHandler;
 pub use trust_status::{CertificateChain, TrustStatus};
 
 /// Maximum number of refused dials whose reason is stored until the dialler reads it.
@@ -81,23 +85,18 @@ pub struct KeyAndChain {
     pub chain: Vec<Certificate>,
 }
 
-struct State {
+/// Certificates that a node presents, and what they say about it.
+#[derive(Clone)]
+struct OwnCertificate {
     certified_key: Arc<CertifiedKey>,
-    /// Roles in the node's own certificate, if a realm has issued it.
+    /// Roles in the certificate, if a realm has issued it.
     roles: Arc<[String]>,
-    /// True if the realm reserves operations for operators.
-    reserves_operations: bool,
-    trust: Trust,
-    enforcement: Enforcement,
+    /// Name in the certificate, if a realm has issued it.
+    name: Option<Arc<str>>,
 }
 
-impl State {
-    fn new(
-        own: &KeyAndChain,
-        trust: Trust,
-        enforcement: Enforcement,
-    ) -> Result<Self, IncompleteCredentials> {
-        check_trust(&trust)?;
+impl OwnCertificate {
+    fn new(own: &KeyAndChain, trust: &Trust) -> Result<Self, IncompleteCredentials> {
         let leaf = own.chain.first().ok_or(IncompleteCredentials::NoCertificate)?;
         let fields =
             leaf.parse().map_err(|error| IncompleteCredentials::Malformed(error.to_string()))?;
@@ -106,15 +105,52 @@ impl State {
             return Err(IncompleteCredentials::OtherKey { certified: fields.node_id, node });
         }
 
-        let roles = if trust.realm().is_some() { fields.roles } else { Vec::new() };
         let certified_key = Arc::new(certified_key(own)?);
-        Ok(Self {
-            certified_key,
-            roles: roles.into(),
+        if trust.realm().is_none() {
+            return Ok(Self { certified_key, roles: Arc::default(), name: None });
+        }
+        let name = leaf.node_name().map(Arc::from);
+        Ok(Self { certified_key, roles: fields.roles.into(), name })
+    }
+}
+
+struct State {
+    own: OwnCertificate,
+    /// True if the realm reserves operations for operators.
+    reserves_operations: bool,
+    /// Trust as the node's files or its program have set it.
+    configured: Trust,
+    /// Trust in effect: the configured one, with the lists of the realm's authorities that peers have sent.
+    trust: Trust,
+    /// Lists that this node shares with its peers.
+    revocations: RevocationSet,
+    /// Serial numbers in all lists of `trust`.
+    listed_serials: BTreeSet<Vec<u8>>,
+    enforcement: Enforcement,
+}
+
+impl State {
+    /// Creates the state from a trust that has passed [`check_trust`], and from lists that are verified by it.
+    fn new(
+        own: OwnCertificate,
+        configured: Trust,
+        revocations: RevocationSet,
+        enforcement: Enforcement,
+    ) -> Self {
+        let mut trust = configured.clone();
+        if let Some(realm) = trust.realm_mut() {
+            revocations.add_authority_lists_to(realm);
+        }
+
+        Self {
+            own,
             reserves_operations: reserves_operations(&trust),
+            listed_serials: trust.realm().map(lists::serials).unwrap_or_default(),
+            configured,
             trust,
+            revocations,
             enforcement,
-        })
+        }
     }
 }
 
@@ -130,6 +166,11 @@ struct Shared {
     node: NodeId,
     key: Keypair,
     state: ArcSwap<State>,
+    /// Held from the read of the state until its replacement, so that no change undoes a concurrent one.
+    changing: Mutex<()>,
+    /// Keys of the realm to which this node applies for a certificate. `None` for a node that has one.
+    applies_to: Option<Vec<NodeId>>,
+    applicants: OnceLock<Weak<dyn ApplicantHandler>>,
     /// Wall clock: returns the time since the Unix epoch.
     clock: Box<dyn Fn() -> Duration + Send + Sync>,
     changes: watch::Sender<u64>,
@@ -155,11 +196,28 @@ impl Credentials {
         enforcement: Enforcement,
         clock: impl Fn() -> Duration + Send + Sync + 'static,
     ) -> Result<Self, IncompleteCredentials> {
+        Self::create(own, trust, enforcement, None, Box::new(clock))
+    }
+
+    fn create(
+        own: &KeyAndChain,
+        trust: Trust,
+        enforcement: Enforcement,
+        applies_to: Option<Vec<NodeId>>,
+        clock: Box<dyn Fn() -> Duration + Send + Sync>,
+    ) -> Result<Self, IncompleteCredentials> {
+        check_trust(&trust)?;
+        let certificate = OwnCertificate::new(own, &trust)?;
+        let revocations = RevocationSet::default().under(&trust);
+
         let credentials = Self(Arc::new(Shared {
             node: own.key.node_id(),
             key: own.key.clone(),
-            state: ArcSwap::from_pointee(State::new(own, trust, enforcement)?),
-            clock: Box::new(clock),
+            state: ArcSwap::from_pointee(State::new(certificate, trust, revocations, enforcement)),
+            changing: Mutex::default(),
+            applies_to,
+            applicants: OnceLock::new(),
+            clock,
             changes: watch::Sender::new(0),
             next_dial: AtomicU64::new(1),
             refused_dials: Mutex::default(),
@@ -189,7 +247,21 @@ impl Credentials {
         if found != self.0.node {
             return Err(IncompleteCredentials::OtherNode { node: self.0.node, found });
         }
-        self.set_state(State::new(own, trust, enforcement)?)
+        check_trust(&trust)?;
+        let certificate = OwnCertificate::new(own, &trust)?;
+        self.change(Some(certificate), Some((trust, enforcement)))
+    }
+
+    /// Replaces the certificates of this node, and retains the trust.
+    ///
+    /// # Errors
+    ///
+    /// [`IncompleteCredentials`]; the previous ones stay in use.
+    #[doc(hidden)]
+    pub fn set_chain(&self, chain: Vec<Certificate>) -> Result<(), IncompleteCredentials> {
+        let own = KeyAndChain { key: self.0.key.clone(), chain };
+        let certificate = OwnCertificate::new(&own, &self.0.state.load().trust)?;
+        self.change(Some(certificate), None)
     }
 
     /// Replaces the trust, and retains the certificate.
@@ -203,25 +275,33 @@ impl Credentials {
         enforcement: Enforcement,
     ) -> Result<(), IncompleteCredentials> {
         check_trust(&trust)?;
-        self.set_state(State {
-            certified_key: self.certified_key(),
-            roles: self.own_roles(),
-            reserves_operations: reserves_operations(&trust),
-            trust,
-            enforcement,
-        })
+        self.change(None, Some((trust, enforcement)))
     }
 
-    fn set_state(&self, state: State) -> Result<(), IncompleteCredentials> {
-        if let (Some(old), Some(new)) = (self.0.state.load().trust.realm(), state.trust.realm()) {
+    /// Replaces the given parts, and retains the others.
+    fn change(
+        &self,
+        own: Option<OwnCertificate>,
+        trust: Option<(Trust, Enforcement)>,
+    ) -> Result<(), IncompleteCredentials> {
+        let _changing = self.0.changing.lock();
+        let old = self.0.state.load_full();
+        let own = own.unwrap_or_else(|| old.own.clone());
+        let (trust, enforcement) =
+            trust.unwrap_or_else(|| (old.configured.clone(), old.enforcement));
+        if let (Some(old), Some(new)) = (old.configured.realm(), trust.realm()) {
             lists::check_replacement(old, new)?;
         }
 
-        let State { roles, trust, enforcement, .. } = &state;
-        let roles = roles.join(" ");
-        let trust = trust.mode();
-        let name = format!("trust {trust}, refusals {enforcement:?}, own roles [{roles}]");
+        let roles = own.roles.join(" ");
+        let name = format!("trust {}, refusals {enforcement:?}, own roles [{roles}]", trust.mode());
+        let revocations = old.revocations.under(&trust);
+        self.store(State::new(own, trust, revocations, enforcement), "credentials", name);
+        Ok(())
+    }
 
+    /// Puts a state into effect, and records the change in the audit.
+    fn store(&self, state: State, action: &'static str, name: String) {
         // The state comes first, so that a handshake which has read the new generation also verifies with the new
         // trust.
         self.0.state.store(Arc::new(state));
@@ -230,18 +310,19 @@ impl Credentials {
 
         self.0.audit.record(RequestedChange {
             origin: RequestOrigin::Node(self.0.node),
-            action: "credentials",
+            action,
             name,
             refusal: None,
         });
-        Ok(())
     }
 
     /// Returns why the realm's members will refuse this node's own certificate, if they will.
     #[must_use]
     pub fn check_own_certificate(&self) -> Option<PeerVerifyError> {
         let state = self.0.state.load();
-        verify_own(&state.trust, &state.certified_key.cert, self.now()).err()
+        let chain = &state.own.certified_key.cert;
+        let refusal = verify_own(&state.trust, chain, self.now()).err();
+        refusal.or_else(|| state.revocations.revokes(chain).then_some(PeerVerifyError::Revoked))
     }
 
     /// Returns the earliest end of the certificates that this node presents, as the time since the Unix epoch.
@@ -253,7 +334,7 @@ impl Credentials {
         let is_needed = |der: &[u8]| {
             authorities.is_some_and(|all| all.iter().all(|authority| authority.der() != der))
         };
-        let chain = &state.certified_key.cert;
+        let chain = &state.own.certified_key.cert;
         let issuers = chain.iter().skip(1).filter(|der| is_needed(der));
         earliest_end(chain.iter().take(1).chain(issuers))
     }
@@ -289,7 +370,7 @@ impl Credentials {
         let authorities =
             state.trust.realm().map(|realm| &realm.authorities[..]).unwrap_or_default();
         let authorities: Vec<&[u8]> = authorities.iter().map(Certificate::der).collect();
-        let expiring = expiry::expiring(&state.certified_key.cert, &authorities, now);
+        let expiring = expiry::expiring(&state.own.certified_key.cert, &authorities, now);
 
         let here = self.0.node.short();
         let due = self.0.reminder.lock().due(now, expiring);
@@ -324,7 +405,13 @@ impl Credentials {
 
     /// Returns the roles that the realm has assigned to this node.
     pub fn own_roles(&self) -> Arc<[String]> {
-        Arc::clone(&self.0.state.load().roles)
+        Arc::clone(&self.0.state.load().own.roles)
+    }
+
+    /// Returns the name that the realm has given to this node in its certificate, if any.
+    #[must_use]
+    pub fn own_name(&self) -> Option<Arc<str>> {
+        self.0.state.load().own.name.clone()
     }
 
     /// Returns the conditions that the health check of this node shows.
@@ -355,7 +442,31 @@ impl Credentials {
         expected: Option<NodeId>,
         chain: &[impl AsRef<[u8]>],
     ) -> Result<VerifiedPeer, PeerVerifyError> {
-        verify_peer(&self.0.state.load().trust, side, expected, chain, self.now())
+        match (&self.0.applies_to, side) {
+            (Some(realm_keys), Side::Dialler) => verify_for_applicant(realm_keys, chain),
+            _ => self.judge_at(side, expected, chain, self.now()),
+        }
+    }
+
+    /// Verifies a chain against the current trust, as if the clock were at `now`.
+    ///
+    /// # Errors
+    ///
+    /// As [`judge`](Self::judge).
+    #[doc(hidden)]
+    pub fn judge_at(
+        &self,
+        side: Side,
+        expected: Option<NodeId>,
+        chain: &[impl AsRef<[u8]>],
+        now: Duration,
+    ) -> Result<VerifiedPeer, PeerVerifyError> {
+        let state = self.0.state.load();
+        let peer = verify_peer(&state.trust, side, expected, chain, now)?;
+        if state.revocations.revokes(chain) {
+            return Err(PeerVerifyError::Revoked);
+        }
+        Ok(peer)
     }
 
     /// Returns the node's key, for signatures and derived secrets.
@@ -450,7 +561,7 @@ impl Credentials {
     }
 
     pub(super) fn certified_key(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.0.state.load().certified_key)
+        Arc::clone(&self.0.state.load().own.certified_key)
     }
 }
 

@@ -5,7 +5,7 @@
 //! Certificates of issuing authorities arrive with the nodes that they have issued, so their lists
 //! are verified then.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use x509_parser::num_bigint::BigUint;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate};
@@ -98,6 +98,16 @@ pub(super) fn check_replacement(
         }
     }
     Ok(())
+}
+
+/// Returns the serial numbers in all lists of a realm.
+pub(super) fn serials(realm: &RealmAuthorities) -> BTreeSet<Vec<u8>> {
+    let mut serials = BTreeSet::new();
+    for der in &realm.revocation_lists {
+        let Ok((_, list)) = CertificateRevocationList::from_der(der) else { continue };
+        serials.extend(list.iter_revoked_certificates().map(|entry| entry.raw_serial().to_vec()));
+    }
+    serials
 }
 
 /// An issuing authority, by its name and its key's identifier.

@@ -168,6 +168,11 @@ impl ClientCertVerifier for Verifier {
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let chain = Self::chain(leaf, intermediates);
+        // An applicant gets no further than to its one request: the hello of a member verifies the chain again.
+        if self.credentials.handler_of_applicant(&chain).is_some() {
+            return Ok(ClientCertVerified::assertion());
+        }
+
         if let Err(refusal) = self.credentials.judge(Side::Acceptor, None, &chain) {
             self.credentials.refuse(refusal, label(leaf)).map_err(tls_error)?;
         }

@@ -65,4 +65,11 @@ impl Trust {
             Self::Pin { realm: None, .. } | Self::NodeId { .. } => None,
         }
     }
+
+    pub(super) const fn realm_mut(&mut self) -> Option<&mut RealmAuthorities> {
+        match self {
+            Self::Realm(realm) | Self::Pin { realm: Some(realm), .. } => Some(realm),
+            Self::Pin { realm: None, .. } | Self::NodeId { .. } => None,
+        }
+    }
 }

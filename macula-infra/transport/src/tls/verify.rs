@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use macula_core::identity::{Certificate, MalformedCertificate, NodeId, X509Fields};
+use macula_core::identity::{Certificate, IssuerScope, MalformedCertificate, NodeId, X509Fields};
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
@@ -50,20 +50,7 @@ pub fn verify_peer(
     now: Duration,
 ) -> Result<VerifiedPeer, PeerVerifyError> {
     let (leaf, intermediates) = chain.split_first().ok_or(PeerVerifyError::NoCertificate)?;
-    check_len(chain.len(), "certificates", CHAIN_LEN_MAX)?;
-    let bytes = chain.iter().map(|der| der.as_ref().len()).sum();
-    check_len(bytes, "bytes", CHAIN_BYTES_MAX)?;
-
-    let certificate = Certificate::from_der(leaf.as_ref().to_vec())
-        .map_err(|error| PeerVerifyError::Malformed(error.to_string()))?;
-    let fields = certificate.parse().map_err(|error| match error {
-        MalformedCertificate::WrongKeyType { .. } => PeerVerifyError::WrongKeyType,
-        error => PeerVerifyError::Malformed(error.to_string()),
-    })?;
-
-    if fields.is_ca {
-        return Err(PeerVerifyError::Authority);
-    }
+    let (certificate, fields) = read_leaf(chain)?;
     check_validity(&fields, now)?;
     if !fields.may_sign {
         return Err(PeerVerifyError::WrongKeyUsage("digital signatures"));
@@ -121,6 +108,55 @@ pub(super) fn verify_own(
     verify_peer(&Trust::Realm(realm.clone()), Side::Acceptor, None, chain, now).map(drop)
 }
 
+/// Verifies for an applicant that one of the realm's keys has signed the chain of a member.
+///
+/// Dates do not count, because a new machine may have no time yet. That is safe: the applicant sends no secret, and verifies
+/// the certificate that it gets.
+pub(super) fn verify_for_applicant(
+    realm_keys: &[NodeId],
+    chain: &[impl AsRef<[u8]>],
+) -> Result<VerifiedPeer, PeerVerifyError> {
+    let (leaf, fields) = read_leaf(chain)?;
+    let is_of_realm =
+        |certificate: &Certificate| realm_keys.iter().any(|key| certificate.is_signed_by(*key));
+    let has_signed_leaf = |issuer: &Certificate| {
+        issuer.issuer_scope().is_some_and(|scope| leaf.is_signed_by(scope.node))
+    };
+
+    let issuer = chain.get(1).and_then(|der| Certificate::from_der(der.as_ref()).ok());
+    let is_issued = issuer.is_some_and(|issuer| has_signed_leaf(&issuer) && is_of_realm(&issuer));
+    if !is_issued && !is_of_realm(&leaf) {
+        return Err(PeerVerifyError::UnknownIssuer);
+    }
+    Ok(VerifiedPeer {
+        node: fields.node_id,
+        not_after: fields.validity.not_after,
+        roles: Vec::new(),
+        realm: fields.issuer,
+        token_due: false,
+    })
+}
+
+/// Checks the size of a chain, and parses the certificate of its node.
+fn read_leaf(chain: &[impl AsRef<[u8]>]) -> Result<(Certificate, X509Fields), PeerVerifyError> {
+    let leaf = chain.first().ok_or(PeerVerifyError::NoCertificate)?;
+    check_len(chain.len(), "certificates", CHAIN_LEN_MAX)?;
+    let bytes = chain.iter().map(|der| der.as_ref().len()).sum();
+    check_len(bytes, "bytes", CHAIN_BYTES_MAX)?;
+
+    let certificate = Certificate::from_der(leaf.as_ref())
+        .map_err(|error| PeerVerifyError::Malformed(error.to_string()))?;
+    let fields = certificate.parse().map_err(|error| match error {
+        MalformedCertificate::WrongKeyType { .. } => PeerVerifyError::WrongKeyType,
+        error => PeerVerifyError::Malformed(error.to_string()),
+    })?;
+
+    if fields.is_ca {
+        return Err(PeerVerifyError::Authority);
+    }
+    Ok((certificate, fields))
+}
+
 const fn check_len(len: usize, unit: &'static str, max: usize) -> Result<(), PeerVerifyError> {
     if len > max { Err(PeerVerifyError::TooLong { len, unit, max }) } else { Ok(()) }
 }
@@ -172,7 +208,10 @@ fn check_issuer(
         usage,
         None,
         Some(&|path| {
-            check_path_len(path, &authorities)?;
+            match issuer_scope(path) {
+                Some(scope) => check_roles(&scope, fields)?,
+                None => check_path_len(path, &authorities)?,
+            }
             revocations.check(&leaf, path)
         }),
     );
@@ -182,6 +221,23 @@ fn check_issuer(
         return Err(PeerVerifyError::NameMismatch);
     }
     Ok(())
+}
+
+/// Returns the scope of the issuer of a node's certificate, if the realm's authority has made that issuer.
+///
+/// Such a path needs no check of its length. The authorities of earlier releases allow no intermediate one, but the
+/// signature of an issuer's certificate shows that the owner of the realm wants it.
+fn issuer_scope(path: &VerifiedPath<'_>) -> Option<IssuerScope> {
+    // The library lists the intermediate authorities from the node upwards. That of an issuer allows none below it.
+    let topmost = path.intermediate_certificates().last()?;
+    Certificate::from_der(topmost.der().as_ref()).ok()?.issuer_scope()
+}
+
+fn check_roles(scope: &IssuerScope, fields: &X509Fields) -> Result<(), webpki::Error> {
+    match scope.forbidden_role(fields.node_id, &fields.roles) {
+        Some(_role) => Err(webpki::Error::NameConstraintViolation),
+        None => Ok(()),
+    }
 }
 
 /// Checks the path length constraint of the realm's authority. The library checks only those of

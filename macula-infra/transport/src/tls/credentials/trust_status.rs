@@ -18,7 +18,7 @@ pub enum TrustStatus {
     Proven,
     /// Only a connection shows whether the node is trusted.
     Unproven,
-    /// The configured lists do not contain the node, so this node does not dial it on a report.
+    /// The configured lists do not contain the node, or it is revoked. So this node does not dial it on a report.
     Unlisted,
 }
 
@@ -32,7 +32,7 @@ impl Credentials {
     pub fn own_chain(&self) -> Option<CertificateChain> {
         let state = self.0.state.load();
         state.trust.realm()?;
-        Some(state.certified_key.cert.iter().map(|der| der.to_vec()).collect())
+        Some(state.own.certified_key.cert.iter().map(|der| der.to_vec()).collect())
     }
 
     /// Returns the trust status of a node whose certificates a third node may have sent.
@@ -41,6 +41,9 @@ impl Credentials {
     pub fn trust_status(&self, node: NodeId, chain: Option<&CertificateChain>) -> TrustStatus {
         if !self.enforces() {
             return TrustStatus::Proven;
+        }
+        if chain.is_some_and(|chain| self.is_revoked(chain)) {
+            return TrustStatus::Unlisted;
         }
 
         let is_proven = match &self.0.state.load().trust {

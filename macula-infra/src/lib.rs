@@ -20,6 +20,8 @@ pub mod validate;
 pub use macula_infra_calls::trace;
 pub use macula_infra_calls::{names, remote, rpc};
 pub use macula_infra_discovery::{bootstrap, dht, membership};
+#[doc(hidden)]
+pub use macula_infra_enrolment as enrolment;
 pub use macula_infra_nat::{nat, relay};
 pub use macula_infra_peers::{access, link, pool};
 pub use macula_infra_pubsub as pubsub;

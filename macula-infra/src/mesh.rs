@@ -22,6 +22,7 @@ use macula_infra_calls::remote::{CallContext, Remote, ReplyTo, ServedName, actor
 use macula_infra_calls::rpc::Rpc;
 use macula_infra_discovery::dht::Dht;
 use macula_infra_discovery::membership::Membership;
+use macula_infra_enrolment::Enrolment;
 use macula_infra_nat::nat::{Nat, PeerPath};
 use macula_infra_nat::relay::{Relay, RelayInternals as _};
 use macula_infra_peers::access::Authorizer;
@@ -59,6 +60,7 @@ pub struct Mesh {
     pub(crate) relay: Relay,
     pub(crate) rpc: Rpc,
     pub(crate) pubsub: PubSub,
+    pub(crate) enrolment: Enrolment,
 }
 
 /// Guard that breaks the reference cycles between the parts of a node, and warns of its pending messages. Drop it when
@@ -71,6 +73,7 @@ impl Drop for ShutdownGuard {
         self.0.pubsub.warn_of_pending();
         self.0.calling.served.clear();
         self.0.relay.disconnect();
+        self.0.enrolment.disconnect();
     }
 }
 
@@ -277,6 +280,12 @@ impl Mesh {
     #[doc(hidden)]
     pub const fn pubsub(&self) -> &PubSub {
         &self.pubsub
+    }
+
+    /// Returns the enrolment, renewal and revocation of nodes.
+    #[doc(hidden)]
+    pub const fn enrolment(&self) -> &Enrolment {
+        &self.enrolment
     }
 
     /// Returns the live connections.

@@ -15,6 +15,7 @@ pub fn all() -> impl Iterator<Item = &'static Metric> {
     let subsystems = [
         audit::metrics::METRICS,
         dht::metrics::METRICS,
+        macula_infra_enrolment::metrics::METRICS,
         membership::metrics::METRICS,
         names::metrics::METRICS,
         nat::metrics::METRICS,

@@ -8,6 +8,8 @@
 //! │  └─ policy                      decides about connections
 //! ├─ services       one_for_one     services of the mesh
 //! │  ├─ membership                  tracks the members
+//! │  ├─ revocations                 exchanges revocation lists with peers
+//! │  ├─ certificates                renews the node's certificate; upkeep of an issuer
 //! │  ├─ dht                         finds nodes, records and providers
 //! │  ├─ names                       announces the actors and procedures that are served
 //! │  ├─ handlers    one_for_one     the owner of all running handlers
@@ -31,7 +33,7 @@ use macula_core::driver::Wake;
 use macula_core::identity::NodeId;
 use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
-use macula_core::settings::InvalidValue;
+use macula_core::settings::{InvalidValue, Settings as _};
 use macula_core::supervision::{
     ChildSpec, ChildSpecInternals as _, Handle, HandlerTasks, Strategy, Supervisor,
     SupervisorHandle, SupervisorInternals as _, Worker,
@@ -47,6 +49,9 @@ use macula_infra_discovery::dht::{self, Dht, DhtInternals as _, DhtService};
 use macula_infra_discovery::membership::update::MemberRole;
 use macula_infra_discovery::membership::{
     self, Membership, MembershipInternals as _, MembershipService,
+};
+use macula_infra_enrolment::{
+    self as enrolment, Enrolment, EnrolmentFiles, EnrolmentParts, EnrolmentService,
 };
 use macula_infra_nat::nat::{self, Nat, NatInternals as _, NatService};
 use macula_infra_nat::relay::{self, Relay, RelayInternals as _, RelayService};
@@ -99,6 +104,9 @@ pub enum Error {
     /// The configuration of NAT traversal is invalid.
     #[error("nat: {0}")]
     Nat(InvalidValue),
+    /// The configuration of the enrolment is invalid.
+    #[error("enrolment: {0}")]
+    Enrolment(InvalidValue),
     /// The configuration of pub/sub is invalid.
     #[error("pubsub: {0}")]
     PubSub(InvalidValue),
@@ -238,11 +246,34 @@ pub fn spec(config: Config) -> Result<(ChildSpec, Infrastructure), Error> {
 /// # Errors
 ///
 /// As [`spec`].
-pub fn spec_with(
+pub fn spec_with(config: Config, nat: nat::Config) -> Result<(ChildSpec, Infrastructure), Error> {
+    spec_with_options(config, ServiceOptions { nat, ..ServiceOptions::default() })
+}
+
+/// Settings of the services that [`Config`] has no fields for.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct ServiceOptions {
+    /// Settings of NAT traversal.
+    pub nat: nat::Config,
+    /// Settings of enrolment and renewal.
+    pub enrolment: enrolment::Config,
+    /// Files that the enrolment writes.
+    pub enrolment_files: EnrolmentFiles,
+}
+
+/// Builds the child like [`spec`], with further settings.
+///
+/// # Errors
+///
+/// As [`spec`].
+#[doc(hidden)]
+pub fn spec_with_options(
     mut config: Config,
-    nat: nat::Config,
+    options: ServiceOptions,
 ) -> Result<(ChildSpec, Infrastructure), Error> {
-    nat.check().map_err(Error::Nat)?;
+    options.nat.check().map_err(Error::Nat)?;
+    options.enrolment.check_ranges().map_err(Error::Enrolment)?;
     config.transport.check().map_err(EndpointStartError::from)?;
     config.pool.check().map_err(Error::Pool)?;
     config.discovery.bootstrap.check().map_err(Error::Bootstrap)?;
@@ -256,7 +287,7 @@ pub fn spec_with(
     let exporters = std::mem::take(&mut config.telemetry);
     let (peers, peers_handle) =
         with_restart_limits(Supervisor::dynamic("peers", PEERS_MAX)?).split();
-    let (mesh, endpoint, policy, services) = build(config, nat, &peers_handle)?;
+    let (mesh, endpoint, policy, services) = build(config, options, &peers_handle)?;
 
     let (endpoint, endpoint_handle) = endpoint.split();
     let policy_handle = mesh.calling.policy.clone();
@@ -298,7 +329,7 @@ pub fn spec_with(
 /// Builds the mesh of a node, its endpoint, the policy of its pool, and its services.
 fn build(
     config: Config,
-    nat_config: nat::Config,
+    options: ServiceOptions,
     peers: &SupervisorHandle,
 ) -> Result<(Mesh, Worker<EndpointActor>, ChildSpec, MeshServices), Error> {
     let Config { credentials, incarnation, counters, book, seed, mut discovery, .. } = config;
@@ -329,13 +360,14 @@ fn build(
     let host = pubsub::SubscriberHost { tasks: tasks.clone(), drain, quota: dht.quota().clone() };
     let pubsub = PubSub::new(node, realm, access.clone(), subscriptions, discovery.pubsub, host);
 
-    let overlay = attach_networks(node, &sockets, &discovery.relay, &nat_config, is_relayed);
+    let overlay = attach_networks(node, &sockets, &discovery.relay, &options.nat, is_relayed);
     let relay = Relay::new(overlay, dht.clone(), access.clone(), discovery.relay, listens);
     book.set_own(&[sockets.listening(), own.addresses.clone()].concat());
     let known = saved_contacts(&discovery, &book);
     let membership = Membership::new(credentials.clone(), known, &discovery.membership);
     dht.wait_for_mesh(membership.is_known());
     let nat = Nat::new(relay.clone(), membership.clone(), sockets.reach_other_machines());
+    let enrolment = enrolment_handle(&credentials, &membership, &discovery, &options);
 
     let services = ProtocolHandlers::default()
         .with(Arc::new(RemoteService(served.clone())))
@@ -345,6 +377,7 @@ fn build(
         .with(Arc::new(PubSubService(pubsub.clone())))
         .with(Arc::new(RelayService(relay.clone())))
         .with(Arc::new(NatService(nat.clone())))
+        .with(Arc::new(EnrolmentService(enrolment.clone())))
         .with_memory(memory_budget(&transport))
         .with_realm(realm)
         .with(Arc::new(DhtService { dht: dht.clone(), book: book.clone(), access }));
@@ -356,6 +389,7 @@ fn build(
     let parts = pool::ConnectionPoolParts { node, limits, services, book, endpoint, peers };
     let pool = Pool::new(parts);
     relay.connect(pool.clone());
+    enrolment.connect(pool.clone());
 
     #[cfg(test)]
     let realm = config.claims.map_or(realm, |name| *RealmId::named(&name).as_bytes());
@@ -375,12 +409,43 @@ fn build(
     let names = Resolver::new(calling.clone(), dht.clone(), membership.clone(), entropy());
     let rpc = Rpc::new(names.clone(), tasks);
 
-    let mesh =
-        Mesh { calling, credentials, sockets, membership, dht, names, nat, relay, rpc, pubsub };
+    let mesh = Mesh {
+        calling,
+        credentials,
+        sockets,
+        membership,
+        dht,
+        names,
+        nat,
+        relay,
+        rpc,
+        pubsub,
+        enrolment,
+    };
     let mut services =
-        services::build(&mesh, own, nat_config, (incarnation, counters), discovery, entropy)?;
+        services::build(&mesh, own, options.nat, (incarnation, counters), discovery, entropy)?;
     services.services = services.services.child(handlers.on_program_runtime());
     Ok((mesh, endpoint, policy, services))
+}
+
+/// Returns the enrolment of a node, after its saved revocation lists are in effect.
+fn enrolment_handle(
+    credentials: &Credentials,
+    membership: &Membership,
+    discovery: &Discovery,
+    options: &ServiceOptions,
+) -> Enrolment {
+    if let Some(path) = &options.enrolment_files.lists {
+        enrolment::restore_lists(credentials, path);
+    }
+    Enrolment::new(EnrolmentParts {
+        credentials: credentials.clone(),
+        membership: membership.clone(),
+        bootstrap: discovery.bootstrap.clone(),
+        mesh_realm: discovery.realm.clone(),
+        config: options.enrolment,
+        files: options.enrolment_files.clone(),
+    })
 }
 
 fn call_context(

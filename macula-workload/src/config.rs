@@ -33,6 +33,7 @@ mod checks;
 mod compat;
 mod entry;
 mod error;
+mod initial;
 mod keys;
 mod layers;
 mod metered;
@@ -58,6 +59,7 @@ pub use error::FAULTS_MAX;
 pub use error::{Diagnostic, Error, NoChildrenReason, Problem, SourceLocation};
 #[doc(hidden)]
 pub use layers::FILE_LEN_MAX;
+pub(crate) use layers::FILE_NAME;
 pub use macula_core::features::{Feature, Rollout};
 #[doc(hidden)]
 pub use macula_workload_operations::setting::Setting;
@@ -70,8 +72,8 @@ pub use sections::{
 // For the `macula` command.
 #[doc(hidden)]
 pub use self::{
-    postgres::diagnose_postgres, reference::main_reference, secret_files::secret_files,
-    sections::data_folder,
+    initial::InitialConfig, postgres::diagnose_postgres, reference::main_reference,
+    secret_files::secret_files, sections::data_folder,
 };
 
 #[doc(hidden)]

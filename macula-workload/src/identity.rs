@@ -1,6 +1,7 @@
 //! Identity of a node and its trust in peers: from the files of a directory, or generated.
 
 mod compat;
+mod enrol;
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -24,8 +25,18 @@ use crate::os::HAS_ADVISORY_LOCKS;
 
 pub use macula_core::identity::{Keypair, SpkiPin};
 
+pub use self::enrol::enrol_from_environment;
+#[doc(inline)]
+pub use macula_infra::enrolment::{
+    Config as EnrolmentConfig, Error as EnrolmentError, InvalidEnrolmentToken,
+};
+
 #[doc(hidden)]
 pub use self::compat::Mode;
+#[doc(hidden)]
+pub use self::enrol::{Applicant, enrol_by_configuration};
+#[doc(hidden)]
+pub use macula_infra::enrolment::{Enrolled, EnrolmentToken};
 
 /// The file of a node's key.
 #[doc(hidden)]
@@ -36,6 +47,9 @@ const NODE_LOCK: &str = "node.lock";
 /// The file of a node's certificate.
 #[doc(hidden)]
 pub const NODE_CERTIFICATE: &str = "node.pem";
+/// The file of the certificate that makes a node an issuer, if there is one.
+#[doc(hidden)]
+pub const ISSUER_CERTIFICATE: &str = "issuer.pem";
 /// The file of the certificates of the realm's authorities.
 #[doc(hidden)]
 pub const REALM_CERTIFICATES: &str = "realm.pem";
@@ -122,6 +136,18 @@ pub enum Error {
     )]
     InUse {
         /// Path of the locked file.
+        path: PathBuf,
+    },
+    /// The text of an enrolment token is invalid.
+    #[error(transparent)]
+    EnrolmentToken(#[from] InvalidEnrolmentToken),
+    /// The realm has refused an enrolment, or does not respond.
+    #[error("cannot enrol: {0}")]
+    Enrolment(#[from] EnrolmentError),
+    /// The folder belongs to another realm than the enrolment token.
+    #[error("{}: the node trusts another realm than that of the token: choose another folder", path.display())]
+    OtherRealm {
+        /// Path of the realm's certificates.
         path: PathBuf,
     },
     /// Key, certificate and trust settings do not match.
@@ -345,6 +371,19 @@ impl Tls {
         let names = [NODE_KEY, NODE_CERTIFICATE, REALM_CERTIFICATES, REVOKED];
         let files = self.directory.iter().flat_map(|folder| names.map(|name| folder.join(name)));
         files.chain(self.join_token_file.clone()).collect()
+    }
+
+    /// Returns the file that makes this node an issuer, if it exists.
+    pub(crate) fn issuer_file(&self) -> Option<PathBuf> {
+        Some(self.directory.as_ref()?.join(ISSUER_CERTIFICATE))
+    }
+
+    /// Reads the certificate that makes this node an issuer, if it has one.
+    pub(crate) fn read_issuer(&self) -> Result<Option<Certificate>, Error> {
+        match self.issuer_file().filter(|path| path.symlink_metadata().is_ok()) {
+            Some(path) => Ok(certificates(&path)?.into_iter().next()),
+            None => Ok(None),
+        }
     }
 
     fn read_trust(&self) -> Result<Trust, Error> {

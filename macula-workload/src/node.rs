@@ -9,6 +9,7 @@ mod error;
 mod hand_over;
 #[cfg(feature = "test-util")]
 pub(crate) mod harness;
+mod issuer_records;
 mod notices;
 mod operation;
 mod reload;
@@ -172,6 +173,7 @@ impl Builder {
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
         let tree = reloaded_tree(declared, &root, &context);
         let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates, tree));
+        reloader.load_issuer();
         // A simulated node has neither signals nor disks.
         let tasks = hangups
             .map(|hangups| admin.start_tasks(&reloader, hangups, &context, &counters, &runtime));

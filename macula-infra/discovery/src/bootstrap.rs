@@ -15,5 +15,7 @@ mod service;
 
 pub use actor::worker;
 pub use config::Config;
+#[doc(hidden)]
+pub use dns::resolve_seeds;
 pub use round::BootstrapParts;
 pub use seed::{InvalidSeed, Seed, needs_zone};

@@ -13,6 +13,7 @@ use macula_infra_discovery::membership::event::{DepartureKind, Event};
 use macula_infra_discovery::membership::update::MemberRole;
 use macula_infra_discovery::membership::{self, Membership, MembershipInternals as _};
 use macula_infra_discovery::{bootstrap, dht, registration};
+use macula_infra_enrolment as enrolment;
 use macula_infra_nat::nat::NatInternals as _;
 use macula_infra_nat::nat::proto::LocalIdentity;
 use macula_infra_nat::relay::{ClientMode, RelayInternals as _};
@@ -75,7 +76,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
     })
 }
 
-/// Builds the services and connects them: membership, DHT, names, pub/sub, relay, NAT traversal and bootstrap.
+/// Builds the services and connects them: membership, enrolment, DHT, names, pub/sub, relay, NAT traversal and bootstrap.
 pub(super) fn build(
     mesh: &Mesh,
     own: Contact,
@@ -144,6 +145,11 @@ pub(super) fn build(
 
     let mut services = with_restart_limits(Supervisor::new("services")?)
         .child(membership)
+        .child(enrolment::revocations_worker(
+            mesh.enrolment.clone(),
+            pool.limits().limits.frame_len_max,
+        )?)
+        .child(enrolment::certificates_worker(mesh.enrolment.clone())?)
         .child(dht)
         .child(registration::worker("names", names.announced_names().clone())?)
         .child(registration::worker("topics", pubsub.announced_prefixes().clone())?)

@@ -79,6 +79,7 @@ Exit codes:
   2  invalid usage or configuration
 
 Environment:
+  MACULA_ENROL_TOKEN       token with which `macula run` enrols a node that has no certificate
   MACULA_HOME              folder of the default node, which commands use without --config
   MACULA_LOG               filter of the log on standard error, such as debug [default: RUST_LOG]
   MACULA_LOG_FORMAT=json   log lines as JSON objects
@@ -111,7 +112,7 @@ enum Command {
     /// Without --join the node is the first one of a new realm, and the folder also holds the
     /// realm's key. Nodes of one realm trust each other.
     #[command(
-        after_help = "Examples:\n  macula init mesh/one\n  macula init mesh/two --join mesh/one --voter"
+        after_help = "Examples:\n  macula init mesh/one\n  macula init mesh/two --join mesh/one --voter\n  macula init /var/lib/app --enrol TOKEN"
     )]
     Init(init::InitArgs),
     /// Show, renew and revoke node certificates.

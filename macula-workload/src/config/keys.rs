@@ -87,6 +87,7 @@ pub(super) static CONFIG: LazyLock<Table<Config>> = LazyLock::new(|| {
         .table("node", |config| config, node)
         .table("transport", |config| &mut config.transport, transport())
         .table("tls", |config| &mut config.tls, tls())
+        .table("enrolment", |config| &mut config.enrolment, Table::declared())
         .table("pool", |config| &mut config.pool, Table::declared())
         .table("peers", |config| config, peers)
         .table("mesh", |config| &mut config.mesh, mesh())

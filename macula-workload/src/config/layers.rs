@@ -15,7 +15,7 @@ use super::suggest::nearest;
 use super::text::{ConfigSource, Text};
 
 /// Name of the configuration in the folder of a node.
-const FILE_NAME: &str = "macula.toml";
+pub(crate) const FILE_NAME: &str = "macula.toml";
 
 /// The largest file that is read, in bytes.
 pub const FILE_LEN_MAX: u64 = 1024 * 1024;
@@ -30,8 +30,14 @@ const SEPARATOR: &str = "__";
 const SET: &str = "MACULA_SET";
 
 /// Variables with the prefix that are no configuration, such as the filter of the log.
-const OTHERS: &[&str] =
-    &["MACULA_HOME", "MACULA_LOG", "MACULA_LOG_FORMAT", "MACULA_REALM_PASSPHRASE", "MACULA_SEED"];
+const OTHERS: &[&str] = &[
+    "MACULA_ENROL_TOKEN",
+    "MACULA_HOME",
+    "MACULA_LOG",
+    "MACULA_LOG_FORMAT",
+    "MACULA_REALM_PASSPHRASE",
+    "MACULA_SEED",
+];
 
 impl Config {
     /// Reads the layers over the defaults: the file if there is one, then the environment, then
@@ -70,11 +76,16 @@ impl Config {
     ///
     /// As [`load`](Self::load).
     pub fn open(folder: impl AsRef<std::path::Path>) -> Result<Self, Error> {
+        Self::open_file(Some(&folder.as_ref().join(FILE_NAME)))
+    }
+
+    /// Reads a configuration file if there is one, and the variables of the environment.
+    pub(crate) fn open_file(file: Option<&std::path::Path>) -> Result<Self, Error> {
         // Variables that are not text are no configuration.
         let variables = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        Self::load(Some(&folder.as_ref().join(FILE_NAME)), variables, &[])
+        Self::load(file, variables, &[])
     }
 
     /// Reads a text as if it were a file of this name, over the defaults.

@@ -20,7 +20,7 @@ use macula_workload_operations::setting::Setting;
 use super::entry::DURATION_MAX;
 use super::sources::Sources;
 use super::supervision::Section;
-use crate::identity::Tls;
+use crate::identity::{EnrolmentConfig, Tls};
 
 /// Name of the Raft folder in the data folder.
 pub(crate) const CONSENSUS: &str = "consensus";
@@ -28,6 +28,7 @@ pub(crate) const CONSENSUS: &str = "consensus";
 /// Name of the file of the members of buckets in that folder.
 const BUCKET_MEMBERS: &str = "bucket-members";
 const ENTITY_TRIALS: &str = "entity-trials";
+const REVOCATIONS: &str = "revocations";
 
 /// Name of the file of counters in that folder.
 const COUNTERS: &str = "counters.json";
@@ -84,6 +85,8 @@ macula_core::settings! {
         pub transport: transport::Config = transport::Config::default();
         /// Identity of the node, and trust in its peers. No key disables verification.
         pub tls: Tls = Tls::default();
+        /// Renewal of this node's certificate, and the certificates that it issues.
+        pub enrolment: EnrolmentConfig = EnrolmentConfig::default();
         /// Connection pool.
         pub pool: pool::Config = pool::Config::default();
         /// Known addresses of other nodes, by node id, such as
@@ -402,6 +405,11 @@ impl Config {
     /// Returns the file of the members of the node's buckets, if the node has a data folder.
     pub(crate) fn bucket_members_file(&self) -> Option<PathBuf> {
         self.at(&DataPath::Auto, BUCKET_MEMBERS)
+    }
+
+    /// Returns the file of the revocation lists that peers have sent, if the node has a data folder.
+    pub(crate) fn revocations_file(&self) -> Option<PathBuf> {
+        self.at(&DataPath::Auto, REVOCATIONS)
     }
 
     /// Returns the file of the trial reads of entities, if the node has a data folder.

@@ -15,6 +15,7 @@ macula_core::error_codes! {
     config::Error { _ => Invalid }
     identity::Error {
         Self::InUse { .. } => Conflict,
+        Self::Enrolment(error) => error.code(),
         Self::File(_) | Self::NoEntropy(_) => Failed,
         _ => Invalid,
     }

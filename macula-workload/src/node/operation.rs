@@ -28,6 +28,7 @@ use super::reload::{CertificateFiles, ConfigReader, ReloadedTree, Reloader};
 use super::runtime::NodeRuntime;
 use super::signals::Hangups;
 use crate::config::{Config, DataPath, data_folder};
+use crate::identity::NODE_CERTIFICATE;
 
 /// State that the admin socket and the admin endpoint share with their node.
 #[derive(Debug)]
@@ -211,7 +212,14 @@ pub(super) fn prepare_data_folder(config: &Config) -> Result<(), Error> {
     if let DataPath::At(folder) = &config.data_folder {
         create_private_folder(folder).map_err(Error::DataFolder)?;
     }
-    let files = [config.counters_file(), config.table_file(), config.admin_token_file()];
+    let certificate = config.tls.directory.as_ref().map(|folder| folder.join(NODE_CERTIFICATE));
+    let files = [
+        config.counters_file(),
+        config.table_file(),
+        config.admin_token_file(),
+        config.revocations_file(),
+        certificate,
+    ];
     files.iter().flatten().for_each(|path| remove_temporary_files(path));
     Ok(())
 }

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use super::error::Error;
 use super::signals::Hangups;
 use crate::config::{self, Config, Tls};
+use crate::identity::ISSUER_CERTIFICATE;
 
 /// Interval at which the files are compared with those in use.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -109,6 +110,7 @@ pub(super) struct CertificateFiles {
     /// Current settings of the identity. `None` if the program has supplied the credentials.
     tls: Option<Tls>,
     identity: WatchedFiles,
+    issuer: WatchedFiles,
     endpoint: WatchedFiles,
 }
 
@@ -119,6 +121,7 @@ impl CertificateFiles {
         let endpoint = config.admin.certificate.iter().chain(&config.admin.key).cloned().collect();
         Self {
             identity: identity_files(tls.as_ref()),
+            issuer: issuer_file(tls.as_ref()),
             endpoint: WatchedFiles::new("the admin endpoint's certificate", endpoint),
             tls,
         }
@@ -131,6 +134,16 @@ impl CertificateFiles {
 
 fn identity_files(tls: Option<&Tls>) -> WatchedFiles {
     WatchedFiles::new("the node's identity", tls.map(Tls::files).unwrap_or_default())
+}
+
+/// Returns the file that makes a node an issuer, as one that is not loaded yet.
+///
+/// The file is loaded apart from the identity, so that a node with a damaged one still runs and takes new certificates.
+fn issuer_file(tls: Option<&Tls>) -> WatchedFiles {
+    let paths = tls.and_then(Tls::issuer_file).into_iter().collect();
+    let mut file = WatchedFiles::new("the issuer's certificate", paths);
+    file.loaded.fill(None);
+    file
 }
 
 /// Supervision tree whose policies a reload replaces.
@@ -226,6 +239,10 @@ impl Reloader {
             let tls = config.map_or(&*current, |config| &config.tls).clone();
             let loaded = identity_files(Some(&tls));
             tls.reload(self.mesh.credentials())?;
+            if tls.directory != current.directory {
+                // The next comparison loads the new folder's file, or finds that it has none.
+                files.issuer.paths = tls.issuer_file().into_iter().collect();
+            }
             *current = tls;
             files.identity = loaded;
         }
@@ -245,21 +262,39 @@ impl Reloader {
         Ok(())
     }
 
+    /// Loads the certificate that makes this node an issuer, if it has one.
+    pub(super) fn load_issuer(&self) {
+        let mut files = self.files.lock();
+        self.load_changed_issuer(&mut files);
+        files.issuer.report(&self.reported);
+    }
+
+    fn load_changed_issuer(&self, files: &mut CertificateFiles) {
+        let CertificateFiles { tls: Some(tls), issuer, .. } = files else { return };
+        issuer.load_if_changed(|| {
+            let certificate = tls.read_issuer().map_err(|error| error.to_string())?;
+            let set = self.mesh.enrolment().set_issuer(certificate);
+            set.map_err(|error| format!("{ISSUER_CERTIFICATE}: {error}"))
+        });
+    }
+
     fn load_changed_files(&self) {
         let mut files = self.files.lock();
-        let CertificateFiles { tls, identity, endpoint } = &mut *files;
+        let CertificateFiles { tls, identity, endpoint, .. } = &mut *files;
         if let Some(tls) = tls {
             identity.load_if_changed(|| tls.reload(self.mesh.credentials()));
         }
         if let Some(certificate) = &self.endpoint {
             endpoint.load_if_changed(|| certificate.load());
         }
+        self.load_changed_issuer(&mut files);
 
         self.report(&files);
     }
 
     fn report(&self, files: &CertificateFiles) {
         files.identity.report(&self.reported);
+        files.issuer.report(&self.reported);
         files.endpoint.report(&self.reported);
 
         let until = self.endpoint.as_ref().and_then(EndpointCertificate::valid_until);

@@ -13,18 +13,21 @@ use macula_core::supervision::{
     Backoff, ChildSpec, ChildSpecInternals as _, Supervisor, SupervisorHandle,
     SupervisorInternals as _,
 };
+use macula_infra::enrolment::EnrolmentFiles;
 use macula_infra::membership::MembershipInternals as _;
 use macula_infra::membership::update::MemberRole;
 use macula_infra::mesh::{Mesh, MeshInternals as _};
-use macula_infra::stack::Infrastructure;
+use macula_infra::stack::{Infrastructure, ServiceOptions};
 use macula_platform::crdt::state::Kinds;
 use macula_platform::entity::{EntityRuntime, EntityRuntimeInternals as _};
 use macula_platform::tier::Platform;
 use macula_platform::{consensus, crdt};
 
 use super::error::Error;
+use super::issuer_records::IssuerRecords;
 use super::{entities, voter};
 use crate::config::Config;
+use crate::identity::NODE_CERTIFICATE;
 
 /// Port for Raft messages between the members of the cluster. Access rules use the same name.
 const RAFT: &str = "macula/raft";
@@ -89,7 +92,7 @@ pub(super) fn tree(
     let counters = infrastructure.counters.clone();
     let contacts = voter::contacts(config, &infrastructure.discovery.saved);
     let (infrastructure_spec, infrastructure) =
-        macula_infra::stack::spec_with(infrastructure, config.nat.clone())?;
+        macula_infra::stack::spec_with_options(infrastructure, service_options(config))?;
     let mesh = &infrastructure.mesh;
     mesh.membership().set_features(FeatureSet::ALL.without(&config.runtime.held_features));
 
@@ -116,6 +119,7 @@ pub(super) fn tree(
     };
     let types = crdt::tree::ReplicatorParts { settings, kinds, origin, wiring };
     let (platform_spec, platform) = macula_platform::tier::spec(&consensus, parts, types)?;
+    mesh.enrolment().connect_store(Arc::new(IssuerRecords::new(&platform.consensus.kv)));
     let access = mesh.access().clone();
     platform.types.set_denials(move |node, bucket| {
         access.denies_part(node, CRDT, PartPath::One(bucket.as_bytes()))
@@ -157,6 +161,12 @@ pub(super) fn tree(
         Supervisor::new("root")?.intensity(10, Duration::from_secs(60)).child(infrastructure_spec);
     let root = if is_bootstrap { root } else { root.child(platform_spec).child(workload_spec) };
     Ok(TierTree { root, infrastructure, platform, entities, job_seed: rng.next_u64(), workload })
+}
+
+fn service_options(config: &Config) -> ServiceOptions {
+    let certificate = config.tls.directory.as_ref().map(|folder| folder.join(NODE_CERTIFICATE));
+    let enrolment_files = EnrolmentFiles { certificate, lists: config.revocations_file() };
+    ServiceOptions { nat: config.nat.clone(), enrolment: config.enrolment, enrolment_files }
 }
 
 /// Returns the dependencies of consensus on the mesh.

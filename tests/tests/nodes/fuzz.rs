@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use macula_core::identity::{Authority, Keypair, Validity, crl_to_pem, self_signed};
 use macula_core::random::SeededRng;
 use macula_core::wire::{HeaderFlags, Limits, MessageKind, encode_frame, encode_raw, to_body};
+use macula_infra::enrolment;
 use macula_infra::nat::NatKind;
 use macula_infra::nat::wire::{Candidates, Probe, ProbeKind, Report, Signal, Token};
 use macula_tests::fuzz::{self, Choice, Message};
@@ -110,6 +111,23 @@ fn body_decoder_handles_mutated_input() -> Result<(), FailedSeed> {
 #[test]
 fn certificate_parser_handles_mutated_input() -> Result<(), FailedSeed> {
     smoke("certificate", fuzz::certificate)
+}
+
+#[test]
+fn enrolment_token_parser_handles_mutated_input() -> Result<(), FailedSeed> {
+    smoke("enrolment_token", enrolment::fuzz::token)
+}
+
+#[needs(slow_tier)]
+#[test]
+fn enrolment_request_parsers_handle_mutated_input() -> Result<(), FailedSeed> {
+    smoke("enrolment_request", enrolment::fuzz::request)
+}
+
+#[needs(slow_tier)]
+#[test]
+fn revocation_list_parsers_handle_mutated_input() -> Result<(), FailedSeed> {
+    smoke("revocation_lists", enrolment::fuzz::lists)
 }
 
 #[test]

@@ -86,6 +86,13 @@ impl Lookups {
     }
 }
 
+/// Returns the addresses of seeds, in the order of the seeds. A seed that cannot be resolved has none.
+pub async fn resolve_seeds(seeds: &[Seed], nameserver: Option<SocketAddr>) -> Vec<SocketAddr> {
+    let conditions = ConditionSet::default();
+    let resolved = join_all(seeds.iter().map(|seed| hosts(seed, nameserver, &conditions))).await;
+    resolved.into_iter().flatten().flat_map(|host| host.addresses).collect()
+}
+
 /// Resolves a seed. A seed that cannot be resolved has no hosts.
 async fn hosts(
     seed: &Seed,

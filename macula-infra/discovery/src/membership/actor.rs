@@ -20,6 +20,7 @@ use macula_infra_transport::TWIN_HINT;
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
 use ractor::Actor;
+use tokio::sync::watch;
 
 use super::client::{Membership, OwnAnnouncement};
 use super::config::Config;
@@ -119,11 +120,16 @@ pub fn worker(
             inbox.push_unbounded(Input::SetFounder);
         }
 
+        // A predecessor may have ended before it saw the last change.
+        let mut trust_changes = shared.credentials.changes();
+        trust_changes.mark_changed();
+
         let effects = MembershipEffects {
             membership: membership.clone(),
             frames: parts.frames.clone(),
             events: Vec::new(),
             departed: 0,
+            trust_changes,
             forget_at: TokioClock.now() + FORGET_INTERVAL,
             on_exceeded: Arc::clone(&parts.on_exceeded),
             listener: Arc::clone(&parts.listener),
@@ -144,6 +150,7 @@ pub(crate) struct MembershipEffects {
     events: Vec<Event>,
     /// Number of departed members at that time.
     departed: usize,
+    trust_changes: watch::Receiver<u64>,
     /// Time at which unknown nodes are forgotten next.
     forget_at: Instant,
     on_exceeded: IncarnationListener,
@@ -215,6 +222,11 @@ impl Effects<Swim> for MembershipEffects {
     }
 
     fn observe(&mut self, swim: &Swim) {
+        if self.trust_changes.has_changed().unwrap_or(false) {
+            self.trust_changes.mark_unchanged();
+            self.report_revoked(swim);
+        }
+
         let departed = swim.departed_len();
         if departed != self.departed || !self.events.is_empty() {
             self.departed = departed;
@@ -249,6 +261,23 @@ impl Effects<Swim> for MembershipEffects {
 }
 
 impl MembershipEffects {
+    /// Reports the members and the departed ones whose certificates are revoked.
+    fn report_revoked(&self, swim: &Swim) {
+        let shared = &self.membership.0;
+        if !shared.credentials.enforces() {
+            return;
+        }
+
+        for (record, _status) in swim.members().chain(swim.departed()) {
+            let node = record.node();
+            let chain = swim.record(node).and_then(|record| record.certificate());
+            if chain.is_some_and(|chain| shared.credentials.is_revoked(chain)) {
+                shared.seeds.lock().retain(|seed| seed.node != node);
+                shared.actor.send_unbounded(Input::Revoked { node });
+            }
+        }
+    }
+
     /// Reports the traffic on the connections to these nodes: at most one input for each connection.
     /// The actor handles them all before the deadline of the next check.
     fn report_traffic(&self, nodes: &BTreeSet<NodeId>, inbox: &InputQueue<Input>) {

@@ -15,7 +15,7 @@ use macula_core::wire::Limits as BodyLimits;
 use macula_infra_peers::actor_inbox::ActorSender;
 use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::contact::Contact;
-use macula_infra_transport::tls::Credentials;
+use macula_infra_transport::tls::{CertificateChain, Credentials};
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
@@ -284,6 +284,9 @@ pub trait MembershipInternals {
     /// Returns the contact of a member.
     fn contact(&self, node: NodeId) -> Option<Contact>;
 
+    /// Returns the certificates of the members, as far as their records carry them.
+    fn certificates(&self) -> BTreeMap<NodeId, CertificateChain>;
+
     /// Changes the addresses that this node announces.
     fn set_addresses(&self, addresses: Vec<SocketAddr>);
 
@@ -334,6 +337,13 @@ impl MembershipInternals for Membership {
 
     fn contact(&self, node: NodeId) -> Option<Contact> {
         self.0.members.get(&node).map(|entry| entry.seen.presence().contact.clone())
+    }
+
+    fn certificates(&self) -> BTreeMap<NodeId, CertificateChain> {
+        let members = self.0.members.iter();
+        members
+            .filter_map(|entry| Some((*entry.key(), Arc::clone(entry.seen.certificate()?))))
+            .collect()
     }
 
     fn set_addresses(&self, addresses: Vec<SocketAddr>) {

@@ -38,6 +38,13 @@ impl KnownNodes for Receiver<'_> {
 
     fn prove(&self, node: NodeId, certificate: Option<&NodeCertificate<'_>>) -> Proof {
         let credentials = &self.membership.0.credentials;
+        // A message of a revoked node may have been read just before its connection was closed.
+        if node == self.sender.node
+            && credentials.enforces()
+            && credentials.is_revoked(self.sender.chain)
+        {
+            return Proof { trust_status: TrustStatus::Unlisted, certificate: None };
+        }
         if node == self.sender.node {
             // Nodes of earlier releases send no certificates. This node does it for them.
             let is_proof = credentials.trusts_certificates() && is_short(self.sender.chain);

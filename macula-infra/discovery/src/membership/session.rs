@@ -42,7 +42,8 @@ impl ProtocolHandler for MembershipService {
 impl ConnectionHandler for MembershipService {
     fn frame(&self, link: &Arc<PeerConnection>, _lane: Lane, frame: Frame) {
         let peer = link.node();
-        let sender = Sender { node: peer, chain: link.peer().chain() };
+        let chain = link.peer().current_chain();
+        let sender = Sender { node: peer, chain: &chain };
         match self.0.receive(TokioClock.now(), sender, &frame.body) {
             Ok(()) => {}
             Err(error @ GossipRejection::Flood) => tracing::debug!(peer = peer.short(), %error),

@@ -141,6 +141,10 @@ impl CallerRights for ServiceRights {
         self.node().and_then(|node| self.access.voting_right(node)).unwrap_or(VotingRight::Unproven)
     }
 
+    fn is_issuer(&self) -> bool {
+        self.node().is_some_and(|node| self.access.0.credentials.revocations().is_issuer(node))
+    }
+
     fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
         self.with_roles(|roles| self.access.denial_of(self.node(), roles, operation))
     }

@@ -346,6 +346,22 @@ impl Credentials {
         Some(earliest_end(state.trust.realm()?.authorities.iter().map(Certificate::der)))
     }
 
+    /// Returns true if an issuer has set the time at which to renew this node's certificate, and the node is not late for it.
+    ///
+    /// The end of such a certificate is no reason for a warning, however near it is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_renewal(&self) -> bool {
+        let state = self.0.state.load();
+        let leaf = state.own.certified_key.cert.first();
+        let renew_at =
+            leaf.and_then(|der| Certificate::from_der(der.as_ref()).ok()?.renewal_time());
+        renew_at.is_some_and(|renew_at| {
+            // The node has a third of the remaining time for its attempts.
+            self.now() < renew_at.saturating_add(self.valid_until().saturating_sub(renew_at) / 3)
+        })
+    }
+
     /// Logs problems of the certificate and of the revocation lists.
     fn log_problems(&self) {
         if let Some(refusal) = self.check_own_certificate() {
@@ -370,7 +386,8 @@ impl Credentials {
         let authorities =
             state.trust.realm().map(|realm| &realm.authorities[..]).unwrap_or_default();
         let authorities: Vec<&[u8]> = authorities.iter().map(Certificate::der).collect();
-        let expiring = expiry::expiring(&state.own.certified_key.cert, &authorities, now);
+        let chain = if self.awaits_renewal() { &[][..] } else { &state.own.certified_key.cert };
+        let expiring = expiry::expiring(chain, &authorities, now);
 
         let here = self.0.node.short();
         let due = self.0.reminder.lock().due(now, expiring);
@@ -442,27 +459,12 @@ impl Credentials {
         expected: Option<NodeId>,
         chain: &[impl AsRef<[u8]>],
     ) -> Result<VerifiedPeer, PeerVerifyError> {
-        match (&self.0.applies_to, side) {
-            (Some(realm_keys), Side::Dialler) => verify_for_applicant(realm_keys, chain),
-            _ => self.judge_at(side, expected, chain, self.now()),
+        if let (Some(realm_keys), Side::Dialler) = (&self.0.applies_to, side) {
+            return verify_for_applicant(realm_keys, chain);
         }
-    }
 
-    /// Verifies a chain against the current trust, as if the clock were at `now`.
-    ///
-    /// # Errors
-    ///
-    /// As [`judge`](Self::judge).
-    #[doc(hidden)]
-    pub fn judge_at(
-        &self,
-        side: Side,
-        expected: Option<NodeId>,
-        chain: &[impl AsRef<[u8]>],
-        now: Duration,
-    ) -> Result<VerifiedPeer, PeerVerifyError> {
         let state = self.0.state.load();
-        let peer = verify_peer(&state.trust, side, expected, chain, now)?;
+        let peer = verify_peer(&state.trust, side, expected, chain, self.now())?;
         if state.revocations.revokes(chain) {
             return Err(PeerVerifyError::Revoked);
         }

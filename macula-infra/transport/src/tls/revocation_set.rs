@@ -35,7 +35,7 @@ pub const LISTS_MAX: usize = 2 * SIGNERS_MAX;
 pub const LIST_LEN_MAX: usize = 2 << 20;
 
 /// Signer of a list: the hash of its public key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ListId(ByteArray<32>);
 

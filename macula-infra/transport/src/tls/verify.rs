@@ -93,7 +93,7 @@ pub fn verify_peer(
     }
 }
 
-/// Verifies a node's own certificate as its realm's members will. Trust without a realm has no such
+/// Verifies a certificate as the members of its realm will. Trust without a realm has no such
 /// check.
 ///
 /// # Errors

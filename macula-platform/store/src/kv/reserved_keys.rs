@@ -3,7 +3,7 @@
 //! The [voters](super::server::permissions) apply the table in addition to the access rules for the names of the keys.
 //! The keys whose users are `Hosts` have [further rules](super::hosted_rows).
 
-use macula_core::network::PartPath;
+use macula_core::network::{ENROLMENT_KEYS, PartPath};
 
 use super::hosted_rows::{HOSTED_ROWS, PLACEMENT, ROW_DELETION, ROW_FENCES, ROW_STORE};
 use super::limits::{CLAIMS, DEPARTED, PRESENCE, RESTORING};
@@ -22,6 +22,8 @@ pub(super) enum KeyUsers {
     NamedNode,
     /// Nodes that may change the cluster.
     Operators,
+    /// Issuers of certificates. Voters and operators can delete the key.
+    Issuers,
     /// Nodes that may use all keys, including all hosted rows.
     Restorers,
     /// Nodes that have the right to the hosted rows to which the key belongs.
@@ -67,6 +69,7 @@ table! {
     ROW_DELETION    Members Nobody     false   true;
     ROW_FENCES      Hosts   Hosts      true    true;
     HOSTED_ROWS     Hosts   Hosts      false   true;
+    ENROLMENT_KEYS  Members Issuers    false   true;
     RESERVED        Members Nobody     false   true;
 }
 

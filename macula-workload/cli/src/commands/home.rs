@@ -19,6 +19,11 @@ fn folder(variable: impl Fn(&str) -> Option<OsString>) -> Option<PathBuf> {
     at(HOME).or_else(|| state_folder(at).map(|state| state.join("macula")))
 }
 
+/// Returns the folder of the default node, which need not exist.
+pub(super) fn default_folder() -> Option<PathBuf> {
+    folder(|name| std::env::var_os(name))
+}
+
 /// Returns the configuration at a file or folder that the user has named, or else that of the default node.
 ///
 /// # Errors
@@ -29,7 +34,7 @@ pub(super) fn configuration(named: Option<&Path>) -> Result<PathBuf, CommandFail
         return Ok(configuration_in(path));
     }
     let none = "there is no default node: name a node with --config DIR, or start the default one with `macula run`";
-    let path = folder(|name| std::env::var_os(name)).map(|folder| folder.join(CONFIGURATION));
+    let path = default_folder().map(|folder| folder.join(CONFIGURATION));
     path.filter(|path| path.exists()).context(none).map_err(CommandFailure::Usage)
 }
 
@@ -40,7 +45,7 @@ pub(super) fn configuration(named: Option<&Path>) -> Result<PathBuf, CommandFail
 ///
 /// If the folder cannot be created. Existing files are unchanged.
 pub(super) fn open_or_create() -> Result<Option<(PathBuf, bool)>, CommandFailure> {
-    let Some(folder) = folder(|name| std::env::var_os(name)) else {
+    let Some(folder) = default_folder() else {
         tracing::warn!(
             "there is no home folder, so this node gets a temporary identity and has no default folder: set {HOME}, or name a folder"
         );

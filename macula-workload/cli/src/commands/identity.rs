@@ -1,6 +1,10 @@
 //! `macula identity`: certificates of nodes, and the key of their realm.
 
+mod delegate;
+mod invite;
+mod list;
 mod move_authority;
+mod realm_list;
 mod revoke;
 mod voter_checks;
 
@@ -9,21 +13,23 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use macula_core::escape;
 use macula_core::identity::file::{read_key, replace_key, write_key, write_public};
-use macula_core::identity::{Keypair, X509Fields};
+use macula_core::identity::{Keypair, NodeSubject, X509Fields};
 use macula_workload::admin::nodes;
+use macula_workload::admin::op::fields::NodeReference;
 use macula_workload::identity::{NODE_CERTIFICATE, NODE_KEY, REALM_CERTIFICATES};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::client::TargetArgs;
 use super::init::name;
 use super::passphrase::PassphraseArgs;
-use super::realm::{self, issued};
-use super::report::{details, field, report};
+use super::realm::{self, issued, names};
+use super::report::{details, field, node_name, report};
 use super::{CommandFailure, escaped, print, print_json, print_stderr};
 
 /// Fields of a [`CertificateReport`], in the order in which they are printed.
-const REPORT_FIELDS: [&str; 8] =
-    ["node", "realm", "roles", "not_before", "not_after", "serial", "issuer", "pin"];
+const REPORT_FIELDS: [&str; 9] =
+    ["node", "name", "realm", "roles", "not_before", "not_after", "serial", "issuer", "pin"];
 
 /// Maximum number of old keys in a folder.
 const OLD_KEYS_MAX: u32 = 1_000;
@@ -33,7 +39,30 @@ pub(super) enum IdentityCommand {
     /// Show the id of a node, its roles, and the validity of its certificate.
     #[command(after_help = "Example:\n  macula identity show --dir mesh/one")]
     Show(ShowArgs),
-    /// Issue a new certificate for the node of a folder.
+    /// Print a token with which a new node enrols.
+    ///
+    /// The token fixes the name and the roles of the node, and has the addresses and the key of the realm. Run the command on an
+    /// issuer, or on a node with the role `operator`.
+    #[command(
+        after_help = "Examples:\n  macula identity invite site7 --role device\n  macula identity invite worker --count 100 --valid-for 30d --address mesh.example.org:7400"
+    )]
+    Invite(invite::InviteArgs),
+    /// List the nodes that have a certificate, and the open invitations.
+    #[command(
+        after_help = "Examples:\n  macula identity list --config mesh/one\n  macula identity list site7 --authority /media/usb/realm"
+    )]
+    List(list::ListArgs),
+    /// Make a node an issuer, which enrols other nodes, and renews and revokes their certificates.
+    ///
+    /// The command writes issuer.pem, the certificate of an intermediate authority for the node's own key. The realm's key can
+    /// then stay off-line. Repeat the command to extend the certificate, or to allow further roles.
+    #[command(
+        after_help = "Examples:\n  macula identity delegate --dir mesh/two --authority mesh/one\n  macula identity delegate --dir mesh/two --authority mesh/one --role device"
+    )]
+    Delegate(delegate::DelegateArgs),
+    /// Issue a new certificate for the node of a folder, with the realm's key.
+    ///
+    /// The folder needs only node.pem and realm.pem, so the key of the node can stay on its machine.
     ///
     /// A running node loads a new certificate within three seconds. A new key means a new node id, and a node loads it
     /// only at a restart.
@@ -41,11 +70,17 @@ pub(super) enum IdentityCommand {
         after_help = "Examples:\n  macula identity rotate --dir mesh/one\n  macula identity rotate --dir mesh/two --authority mesh/one --role operator"
     )]
     Rotate(RotateArgs),
-    /// Revoke all certificates of a node, in the folder that holds the realm's key.
+    /// Revoke all certificates of a node, also while it is off.
     ///
-    /// The revocation takes effect on a node once it has the new revoked.pem.
-    #[command(after_help = "Example:\n  macula identity revoke --dir mesh/one --node two")]
+    /// The revocation reaches all other nodes by itself. Run the command on an issuer, on a node with the role `operator`, or
+    /// with the realm's key. Only that key revokes an issuer, and with it all nodes that have their certificates from it.
+    #[command(
+        after_help = "Examples:\n  macula identity revoke site7\n  macula identity revoke two --dir mesh/one --authority /media/usb/realm"
+    )]
     Revoke(revoke::RevokeArgs),
+    /// Print the revocation lists of a running node in PEM, for other tools and for nodes of earlier releases.
+    #[command(after_help = "Example:\n  macula identity crl --config mesh/one > revoked.pem")]
+    Crl(TargetArgs),
     /// Move the realm's key out of the folder of a node, and encrypt it on request.
     ///
     /// The owner of the key can create nodes with any role, so it does not belong on a machine that others can
@@ -82,6 +117,9 @@ pub(super) struct RotateArgs {
     /// Further role of the node. Repeat the option for several roles. The node keeps the roles that it has.
     #[arg(long = "role", value_name = "ROLE", value_parser = name)]
     roles: Vec<String>,
+    /// Name of the node in its certificate, for access rules [default: the name that the certificate has].
+    #[arg(long, value_name = "NAME", value_parser = invite::certified_name)]
+    name: Option<String>,
     /// Create a new key too. The old one is renamed to node.key.old-1, and so on.
     #[arg(long)]
     new_key: bool,
@@ -101,6 +139,8 @@ const VOTER_ADVICE: &str = "the files of a voter belong to its old key: if the n
 #[derive(Debug, Serialize)]
 struct CertificateReport {
     node: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
     pin: String,
     serial: String,
     not_before: String,
@@ -113,6 +153,10 @@ struct CertificateReport {
 pub(super) fn run(command: &IdentityCommand) -> Result<(), CommandFailure> {
     match command {
         IdentityCommand::Show(args) => print_identity(&args.dir, args.json)?,
+        IdentityCommand::Invite(args) => invite::run(args)?,
+        IdentityCommand::List(args) => list::run(args)?,
+        IdentityCommand::Crl(target) => list::print_lists(target)?,
+        IdentityCommand::Delegate(args) => delegate::run(args)?,
         IdentityCommand::Rotate(args) => rotate(args)?,
         IdentityCommand::MoveAuthority(args) => move_authority::run(args)?,
         IdentityCommand::Revoke(args) => {
@@ -125,6 +169,13 @@ pub(super) fn run(command: &IdentityCommand) -> Result<(), CommandFailure> {
     Ok(())
 }
 
+/// Returns the names of the members that run an earlier release, or `None` if there are none.
+fn outdated_names(outdated: &[NodeReference]) -> Option<String> {
+    let names: Vec<String> =
+        outdated.iter().map(|node| node_name(&node.node, node.node_name.as_deref())).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
 /// Prints the identity of the node in a folder.
 fn print_identity(folder: &Path, json: bool) -> anyhow::Result<()> {
     let (certificate, fields) = realm::certificate(folder)?;
@@ -133,6 +184,7 @@ fn print_identity(folder: &Path, json: bool) -> anyhow::Result<()> {
     let realm = has_realm.then(|| realm::certificate_in(&realm)).transpose()?;
     let summary = CertificateReport {
         node: fields.node_id.to_string(),
+        name: certificate.node_name(),
         pin: certificate.spki_sha256()?.to_string(),
         serial: issued::hex(&fields.serial),
         not_before: realm::date(fields.validity.not_before),
@@ -176,30 +228,40 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
         authority.realm()
     );
 
-    let old_key = read_key(&folder.join(NODE_KEY))?;
+    // The operator may have only the public files of a node in the field.
+    let key_path = folder.join(NODE_KEY);
+    let has_key = args.new_key || key_path.symlink_metadata().is_ok();
+    let old_key = has_key.then(|| read_key(&key_path)).transpose()?;
+    let (old_certificate, X509Fields { validity, serial, .. }) = realm::certificate(folder)?;
+    let old_subject = match &old_key {
+        Some(key) => NodeSubject { node: key.node_id(), ..NodeSubject::of(&old_certificate)? },
+        None => realm::verified_subject(folder, &authority, realm_folder)?,
+    };
+    let old_id = old_subject.node;
     if args.new_key && !args.force {
-        voter_checks::check_new_key(folder, old_key.node_id())?;
+        voter_checks::check_new_key(folder, old_id)?;
     }
 
-    let (_, X509Fields { roles, validity, serial, .. }) = realm::certificate(folder)?;
-    let further = args.roles.iter().filter(|role| !roles.contains(role));
-    let roles: Vec<&str> = roles.iter().chain(further).map(String::as_str).collect();
-
     let new_key = args.new_key.then(Keypair::generate).transpose()?;
-    let node = new_key.as_ref().unwrap_or(&old_key).node_id();
-    let certificate = authority.issue(node, realm::days(args.days), &roles)?;
+    let node = new_key.as_ref().map_or(old_id, Keypair::node_id);
+    let subject = rotated_subject(args, NodeSubject { node, ..old_subject });
+    let certificate = authority.issue_for(&subject, realm::days(args.days))?;
     issued::issue(realm_folder, &certificate.parse()?)?;
+    let named = names::NamedNode { name: subject.name, roles: subject.roles };
+    names::record(realm_folder, node, named, Some(old_id))?;
 
     let certificate = certificate.to_pem();
-    let old_id = old_key.node_id();
     let until = realm::date(validity.not_after);
     let old =
         format!("the old certificate, serial {}, is valid until {until}", issued::hex(&serial));
-    let advice = match new_key {
-        None => format!("a running node loads the certificate within seconds; {old}"),
-        Some(key) => {
-            let backup = back_up_key(folder, &old_key)?;
-            replace_key(&folder.join(NODE_KEY), &key)?;
+    let advice = match (&new_key, &old_key) {
+        (_, None) => format!(
+            "copy {NODE_CERTIFICATE} back to the node, which loads it within seconds; {old}"
+        ),
+        (None, Some(_)) => format!("a running node loads the certificate within seconds; {old}"),
+        (Some(key), Some(old_key)) => {
+            let backup = back_up_key(folder, old_key)?;
+            replace_key(&key_path, key)?;
             let backup = escape::line(&backup.to_string_lossy()).into_owned();
             let realm = escape::shell_path(realm_folder);
             format!(
@@ -211,8 +273,8 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
     let written = write_public(&folder.join(NODE_CERTIFICATE), certificate.as_bytes());
     if let Err(error) = written {
         // The new key is useless without its certificate, so the old key is restored.
-        if args.new_key {
-            replace_key(&folder.join(NODE_KEY), &old_key)?;
+        if let (Some(_), Some(old_key)) = (&new_key, &old_key) {
+            replace_key(&key_path, old_key)?;
         }
         return Err(error.into());
     }
@@ -220,6 +282,16 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
     print_identity(folder, args.json)?;
     print_stderr(&advice);
     Ok(())
+}
+
+/// Applies the name and the further roles of the arguments.
+fn rotated_subject(args: &RotateArgs, mut subject: NodeSubject) -> NodeSubject {
+    for role in &args.roles {
+        if !subject.roles.contains(role) {
+            subject.roles.push(role.clone());
+        }
+    }
+    NodeSubject { name: args.name.clone().or(subject.name), ..subject }
 }
 
 /// Saves an old key under the first free name.

@@ -1,5 +1,6 @@
 //! `macula init`: the folder of a node, in a new realm or in an existing one.
 
+mod enrol;
 mod serve_only;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -10,19 +11,23 @@ use macula_core::escape;
 use macula_core::identity::file::{
     FileError, create_private_folder, read_public, write_private, write_public, write_secret,
 };
-use macula_core::identity::{Authority, Certificate, InvalidRealm, Keypair, check_name};
+use macula_core::identity::{
+    Authority, Certificate, InvalidRealm, IssuerScope, Keypair, NodeSubject, check_name,
+    check_node_name, is_encrypted,
+};
 use macula_core::network::{OPERATOR, VOTER};
 use macula_core::path::{ChildId, InvalidId};
-use macula_workload::config::listened;
+use macula_workload::bootstrap::Seed;
+use macula_workload::config::{InitialConfig, listened};
 use macula_workload::identity::{
-    NODE_CERTIFICATE, NODE_KEY, REALM_CERTIFICATES, REALM_KEY, REVOKED,
+    ISSUER_CERTIFICATE, NODE_CERTIFICATE, NODE_KEY, REALM_CERTIFICATES, REALM_KEY, REVOKED,
 };
 use macula_workload::{Config, NodeId};
 use zeroize::Zeroizing;
 
 use self::serve_only::ServeOnly;
 use super::passphrase::PassphraseArgs;
-use super::realm::{self, CONFIGURATION, issued};
+use super::realm::{self, CONFIGURATION, ISSUER_DAYS, issued, names};
 use super::report::listing;
 use super::{CommandFailure, print, print_json, print_stderr};
 
@@ -39,6 +44,12 @@ const GENERIC_NAMES: [&str; 2] = ["macula", "node"];
 /// Default validity of a node's certificate, in days.
 const DAYS: u32 = 365;
 
+/// Table of the configuration of a realm's first node.
+const FOUNDER: &str = "\n[consensus]\n# The node is a voter. It founds the Raft cluster, unless a node of its mesh knows of one.\nrole = \"founder\"\n";
+
+/// Table of the configuration of a further voter.
+const JOINING_VOTER: &str = "\n[consensus]\n# The node is a voter, and joins the Raft cluster at its first start.\nrole = \"voter\"\njoin = true\n";
+
 #[derive(Debug, clap::Args)]
 pub(super) struct InitArgs {
     /// Folder to create. Existing files are not overwritten.
@@ -50,6 +61,15 @@ pub(super) struct InitArgs {
     /// Name of the node in commands and logs [default: the name of the folder].
     #[arg(long, value_name = "NAME", value_parser = node_name)]
     name: Option<String>,
+    /// Join a running realm with a token of `macula identity invite`, or with - for a token on standard input.
+    ///
+    /// The node's key is made here and stays here. If the command fails, repeat it: the same key does not use the token twice.
+    /// In the folder of a node whose certificate has expired, the command gets a new one for the same key.
+    #[arg(
+        long, value_name = "TOKEN", alias = "enroll",
+        conflicts_with_all = ["realm", "name", "join", "authority", "passphrase", "days", "roles", "serve_only"]
+    )]
+    enrol: Option<String>,
     /// Join the realm of the node in this folder, instead of creating a new one.
     ///
     /// The folder, or that of --authority, has the realm's key. The new node joins the mesh through the node of this
@@ -59,7 +79,8 @@ pub(super) struct InitArgs {
     /// Folder of the realm's key, if no node is to have it. The key of a new realm is created there.
     ///
     /// The owner of the key can create nodes with any role. Keep the folder off-line, for example on a
-    /// removable disk.
+    /// removable disk. Without this option and without a passphrase, the first node is also an issuer: it enrols other
+    /// nodes, and renews their certificates.
     #[arg(long, value_name = "DIR")]
     authority: Option<PathBuf>,
     /// Encrypt the key of the new realm with a passphrase. --passphrase-file and its variable do so too.
@@ -73,7 +94,8 @@ pub(super) struct InitArgs {
     /// one, and two of none. The first node of a realm is always a voter.
     #[arg(long)]
     voter: bool,
-    /// Address to listen on [default: a free port of the loopback address, which stays the same]. With port 0
+    /// Address to listen on [default: a free port of the loopback address, which stays the same; with --enrol, of all
+    /// addresses if the token leads to another machine]. With port 0
     /// the node uses another free port at each start, and cannot be a seed.
     #[arg(long, value_name = "ADDR", value_parser = listened)]
     listen: Option<SocketAddr>,
@@ -105,6 +127,8 @@ struct NodeFolderPlan {
     revoked: Option<String>,
     key: Keypair,
     certificate: Certificate,
+    /// Certificate that makes the node an issuer.
+    issuer: Option<Certificate>,
     /// Name of the node.
     name: String,
     configuration: String,
@@ -120,27 +144,43 @@ struct ExistingNode {
     addresses: Vec<SocketAddr>,
 }
 
+/// Result of the command.
+struct CreatedNode<'a> {
+    node: NodeId,
+    name: &'a str,
+    realm: &'a str,
+    files: Vec<PathBuf>,
+}
+
+impl CreatedNode<'_> {
+    fn print(&self, args: &InitArgs) -> anyhow::Result<()> {
+        let Self { node, name, realm, files } = self;
+        if args.json {
+            return print_json(&serde_json::json!({
+                "node": node.to_string(),
+                "realm": realm,
+                "directory": args.directory,
+                "files": files,
+            }));
+        }
+
+        let mut details = vec![("node", node.to_string()), ("realm", (*realm).to_owned())];
+        details.extend(files.iter().map(|file| ("file", file.display().to_string())));
+        let verdict = format!("created the node {name} in {}", args.directory.display());
+        print(&listing(&verdict, &details))
+    }
+}
+
 pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
+    if let Some(token) = &args.enrol {
+        return enrol::run(args, token);
+    }
+
     let plan = plan(args)?;
     let authority = args.authority.as_ref().or(args.join.as_ref()).unwrap_or(&args.directory);
     let files = write(&args.directory, &plan, authority)?;
-
-    let node = plan.key.node_id();
-    if args.json {
-        let summary = serde_json::json!({
-            "node": node.to_string(),
-            "realm": plan.authority.realm(),
-            "directory": args.directory,
-            "files": files,
-        });
-        print_json(&summary)?;
-    } else {
-        let realm = plan.authority.realm().to_owned();
-        let mut details = vec![("node", node.to_string()), ("realm", realm)];
-        details.extend(files.iter().map(|file| ("file", file.display().to_string())));
-        let verdict = format!("created the node {} in {}", plan.name, args.directory.display());
-        print(&listing(&verdict, &details))?;
-    }
+    let realm = plan.authority.realm();
+    CreatedNode { node: plan.key.node_id(), name: &plan.name, realm, files }.print(args)?;
 
     if let Some(other) = &args.join {
         print_join_advice(&plan, &args.directory, other);
@@ -150,21 +190,24 @@ pub(super) fn run(args: &InitArgs) -> Result<(), CommandFailure> {
     {
         let folder = folder.display();
         let hint = format!(
-            "the realm's key is in {folder}: keep it off-line, and name it with --authority in `macula init --join` and `macula identity`"
+            "the realm's key is in {folder}: keep it off-line, and name it with --authority in `macula init --join` and `macula identity`. For nodes that enrol and renew by themselves, make an issuer with `macula identity delegate`"
         );
         print_stderr(&escape::line(&hint));
     }
     if let Some(serve_only) = &args.serve_only {
         print_stderr(serve_only.advice().trim_end());
     }
+    print_start_advice(&args.directory);
+    Ok(())
+}
 
-    let folder = escape::shell_path(&args.directory);
+fn print_start_advice(folder: &Path) {
+    let folder = escape::shell_path(folder);
     let mut hint = format!("start the node with: macula run {folder}");
     if Path::new("Cargo.toml").exists() {
         hint.push_str(&format!(", or with a program of `macula new`: cargo run -- {folder}"));
     }
     print_stderr(&escape::line(&hint));
-    Ok(())
 }
 
 /// Tells the user how the new node in `folder` reaches the node in the folder `joined`.
@@ -204,6 +247,7 @@ pub(super) fn create_founder(folder: &Path, name: Option<&str>) -> anyhow::Resul
         directory: folder.to_owned(),
         realm: None,
         name: name.map(str::to_owned),
+        enrol: None,
         join: None,
         authority: None,
         passphrase: false,
@@ -227,7 +271,7 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
         );
     }
 
-    let of_node = [NODE_KEY, NODE_CERTIFICATE, CONFIGURATION];
+    let of_node = [NODE_KEY, NODE_CERTIFICATE, ISSUER_CERTIFICATE, CONFIGURATION];
     let mut existing =
         realm::present(&args.directory, &[&of_node[..], &realm::AUTHORITY_FILES].concat());
     if let (None, Some(folder)) = (&args.join, &args.authority) {
@@ -253,9 +297,8 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
     };
 
     let key = Keypair::generate()?;
-    let certificate = authority.issue(key.node_id(), realm::days(args.days), &roles(args))?;
     let node = key.node_id();
-    let listen = args.listen.unwrap_or_else(|| free_address(node));
+    let listen = args.listen.unwrap_or_else(|| free_address(node, None));
 
     let joins_voters = args.voter && args.join.is_some();
     if joins_voters && peer.is_none() {
@@ -267,20 +310,49 @@ fn plan(args: &InitArgs) -> anyhow::Result<NodeFolderPlan> {
 
     let name = args.name.clone().or_else(|| name_from_folder(&args.directory, peer.as_ref()));
     let name = name.unwrap_or_else(|| format!("node-{}", short(&node.to_string())));
+    // A name with a dot is for commands and logs only.
+    let certified_name = check_node_name(&name).ok().map(str::to_owned);
+    let subject = NodeSubject {
+        node,
+        name: certified_name,
+        roles: roles(args).into_iter().map(str::to_owned).collect(),
+    };
+    let certificate = authority.issue_for(&subject, realm::days(args.days))?;
+
     let configuration = configuration(args, node, &name, listen, peer.as_ref());
     let seeds = peer.map(|peer| peer.addresses).unwrap_or_default();
     let realm_key = args.join.is_none().then(|| realm_key(&authority, args)).transpose()?;
+    // On a node that has the realm's key in plain text, an issuer exposes nothing further.
+    let has_plain_key =
+        args.authority.is_none() && realm_key.as_ref().is_some_and(|key| !is_encrypted(key));
+    let issuer =
+        has_plain_key.then(|| founding_issuer(&authority, &subject, args.days)).transpose()?;
     Ok(NodeFolderPlan {
         authority,
         realm_key,
         revoked,
         key,
         certificate,
+        issuer,
         name,
         configuration,
         listen,
         seeds,
     })
+}
+
+/// Returns the certificate that makes a realm's first node an issuer of all roles, for at least as long as its own is valid.
+fn founding_issuer(
+    authority: &Authority,
+    subject: &NodeSubject,
+    days: u32,
+) -> anyhow::Result<Certificate> {
+    let scope = IssuerScope {
+        node: subject.node,
+        own_roles: subject.roles.iter().cloned().collect(),
+        roles: None,
+    };
+    Ok(authority.delegate(&scope, realm::days(days.max(ISSUER_DAYS)))?)
 }
 
 /// Returns the roles of the new node: one that its task needs, and those of the arguments.
@@ -302,15 +374,15 @@ fn realm_key(authority: &Authority, args: &InitArgs) -> anyhow::Result<Zeroizing
     }
 }
 
-/// Returns a loopback address with a port that is free now, or port 0 if none is free. The search
+/// Returns an address with a port that is free now, or port 0 if none is free: by default a loopback address. The search
 /// starts at a port derived from the node's id, so that two nodes rarely choose the same one.
-fn free_address(node: NodeId) -> SocketAddr {
+fn free_address(node: NodeId, ip: Option<IpAddr>) -> SocketAddr {
     let [first, second, ..] = *node.as_bytes();
     let begin = usize::from(u16::from_be_bytes([first, second])) % PORTS.len();
     let mut ports = PORTS.cycle().skip(begin).take(PORTS.len());
 
     let loopbacks: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-    let ip = loopbacks.into_iter().find(|ip| UdpSocket::bind((*ip, 0)).is_ok());
+    let ip = ip.or_else(|| loopbacks.into_iter().find(|ip| UdpSocket::bind((*ip, 0)).is_ok()));
     let at = |port| SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)), port);
     at(ports.find(|port| UdpSocket::bind(at(*port)).is_ok()).unwrap_or(0))
 }
@@ -376,35 +448,21 @@ fn configuration(
     listen: SocketAddr,
     peer: Option<&ExistingNode>,
 ) -> String {
-    let mut text = format!(
-        "# Configuration of the node {node}.\n# Missing keys have their defaults: `macula config defaults --main` explains the main ones.\n\n[node]\n# Name of the node in commands and logs, unique in its mesh.\nname = \"{name}\"\n\n[transport]\n# Addresses to listen on. Port 0 selects a free port.\nlisten = [\"{listen}\"]\n\n[tls]\n# Folder of {NODE_KEY}, {NODE_CERTIFICATE} and {REALM_CERTIFICATES}, relative to this file.\ndirectory = \".\"\n\n[mesh]\n# Seeds: addresses of nodes through which this node joins the mesh, such as [\"192.0.2.7:7000\"].\nseeds = [{}]\n",
-        quoted(peer.map_or(&[], |peer| &peer.addresses))
-    );
+    let mut config = InitialConfig::new(node, name.to_owned(), listen);
+    if let Some(ExistingNode { node, addresses, .. }) = peer {
+        config.seeds = addresses.iter().copied().map(Seed::Address).collect();
+        config.peer = Some((*node, addresses.clone()));
+    }
 
     if args.join.is_none() {
-        text.push_str(
-            "\n[consensus]\n# The node is a voter. It founds the Raft cluster, unless a node of its mesh knows of one.\nrole = \"founder\"\n",
-        );
+        config.tables.push_str(FOUNDER);
     } else if args.voter {
-        text.push_str(
-            "\n[consensus]\n# The node is a voter, and joins the Raft cluster at its first start.\nrole = \"voter\"\njoin = true\n",
-        );
+        config.tables.push_str(JOINING_VOTER);
     }
     if let Some(serve_only) = &args.serve_only {
-        text.push_str(&serve_only.section());
+        config.tables.push_str(&serve_only.section());
     }
-
-    text.push_str("\n[admin.anonymous]\n# Without a token, HTTP clients on this machine read only health, metrics and the node's own state.\nreads = \"node\"\n");
-    text.push_str("\n# Addresses of other nodes: \"<node id>\" = [\"192.0.2.7:7000\"]\n[peers]\n");
-    if let Some(ExistingNode { node, addresses, .. }) = peer {
-        text.push_str(&format!("\"{node}\" = [{}]\n", quoted(addresses)));
-    }
-    text
-}
-
-/// Formats addresses as the elements of a TOML array.
-fn quoted(addresses: &[SocketAddr]) -> String {
-    addresses.iter().map(|at| format!("\"{at}\"")).collect::<Vec<_>>().join(", ")
+    config.to_toml()
 }
 
 /// A file that is going to be created.
@@ -427,6 +485,9 @@ fn new_files(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> Vec<NewF
     let realm = plan.authority.certificate().to_pem();
     let mut files = vec![file(folder, REALM_CERTIFICATES, public, &realm)];
     files.extend(plan.revoked.iter().map(|lists| file(folder, REVOKED, public, lists)));
+    files.extend(
+        plan.issuer.iter().map(|issuer| file(folder, ISSUER_CERTIFICATE, public, &issuer.to_pem())),
+    );
     files.extend([
         file(folder, NODE_CERTIFICATE, public, &plan.certificate.to_pem()),
         file(folder, CONFIGURATION, private, &plan.configuration),
@@ -455,7 +516,7 @@ fn write(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> anyhow::Resu
             (file.write)(&file.path, &file.text)?;
             files.push(file.path);
         }
-        issued::issue(authority, &plan.certificate.parse()?)
+        record(authority, plan)
     };
 
     let done = create();
@@ -468,7 +529,20 @@ fn write(folder: &Path, plan: &NodeFolderPlan, authority: &Path) -> anyhow::Resu
 
     // In a new realm, the first certificate has also created the ledger.
     if plan.realm_key.is_some() {
-        files.push(authority.join(issued::ISSUED));
+        files.extend([issued::ISSUED, names::NAMES].map(|name| authority.join(name)));
     }
     Ok(files)
+}
+
+/// Records the certificates of a new node in the folder of the realm's key.
+fn record(authority: &Path, plan: &NodeFolderPlan) -> anyhow::Result<()> {
+    // The last entry of a node is its own certificate.
+    if let Some(issuer) = &plan.issuer {
+        issued::issue(authority, &issuer.parse()?)?;
+    }
+    let fields = plan.certificate.parse()?;
+    issued::issue(authority, &fields)?;
+
+    let named = names::NamedNode { name: Some(plan.name.clone()), roles: fields.roles };
+    names::record(authority, fields.node_id, named, None)
 }

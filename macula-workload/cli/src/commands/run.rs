@@ -2,16 +2,17 @@
 
 mod alone;
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use macula_core::escape;
 use macula_workload::config::Tls;
-use macula_workload::identity::REALM_KEY;
+use macula_workload::identity::{REALM_KEY, enrol_by_configuration};
 use macula_workload::membership::update::MemberRole;
 use macula_workload::node::RunError;
 use macula_workload::supervision::Event;
-use macula_workload::{Config, Node, node, relay, telemetry};
+use macula_workload::{Config, ErrorCode, Node, node, relay, telemetry};
 use tokio::sync::broadcast;
 
 use super::{CommandFailure, RunArgs, home, load, log, ping, print, print_json, realm, runtime};
@@ -23,11 +24,15 @@ const PRINT_TIMEOUT: Duration = Duration::from_millis(300);
 const THREADS_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
+    let has_enrolled = !args.check && enrol(args.config.as_deref())?;
     let mut config = load(args.config.as_deref(), &args.sets)?;
     crate::log::of_node(&config.node.name);
     let _log = log("info").map_err(CommandFailure::Usage)?;
     // The components of a node register their metrics when they are created.
     telemetry::install().context("metrics")?;
+    if has_enrolled {
+        tracing::info!("enrolled this node");
+    }
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
@@ -54,6 +59,23 @@ pub(super) fn run(args: &RunArgs) -> Result<(), CommandFailure> {
     // A thread may wait for a name server or a disk that hangs.
     runtime.shutdown_timeout(THREADS_TIMEOUT);
     done
+}
+
+/// Enrols the named node, or else the default one, if it has no certificate and the environment has a token.
+fn enrol(named: Option<&Path>) -> Result<bool, CommandFailure> {
+    let Some(path) = named.map(Path::to_owned).or_else(home::default_folder) else {
+        return Ok(false);
+    };
+    // Neither may exist yet, so only the name tells a file from a folder.
+    let is_file = path.is_file() || path.extension().is_some_and(|extension| extension == "toml");
+    let configuration = if is_file { path } else { path.join(realm::CONFIGURATION) };
+    let Some(enrolment) = enrol_by_configuration(configuration) else { return Ok(false) };
+
+    runtime()?.block_on(enrolment).map_err(|error| match error.code() {
+        ErrorCode::Invalid | ErrorCode::Unauthenticated => CommandFailure::Usage(error.into()),
+        _ => CommandFailure::Runtime(error.into()),
+    })?;
+    Ok(true)
 }
 
 /// Returns a warning if the folder of a node has the realm's key.

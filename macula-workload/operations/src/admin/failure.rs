@@ -76,6 +76,7 @@ from_errors! {
     macula_platform::crdt::Error,
     macula_infra::dht::Error,
     macula_platform::election::Error,
+    macula_infra::enrolment::Error,
     macula_platform::entity::Error,
     macula_platform::kv::Error,
     macula_platform::kv::InvalidBackup,

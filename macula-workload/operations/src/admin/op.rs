@@ -17,6 +17,7 @@ pub mod entity_repair;
 pub mod entity_store;
 pub mod fields;
 pub mod gateway;
+pub mod identity;
 pub mod job;
 pub mod job_change;
 pub mod job_queue;
@@ -45,6 +46,9 @@ pub use entity_deletion::{EntityCountPrefix, EntityErase, EntityErasePrefix};
 pub use entity_repair::{EntityDelete, EntityDrop, EntityForget, EntityReplace, EntityRetry};
 pub use entity_store::{EntityAdopt, EntityDiagnose};
 pub use gateway::{GatewayClients, GatewayList};
+pub use identity::{
+    IdentityAddList, IdentityInvite, IdentityList, IdentityLists, IdentityRevoke, IdentityWithdraw,
+};
 pub use job::{JobAdd, JobList};
 pub use job_change::JobChange;
 pub use job_queue::{QueueGet, QueueList, QueuePause, QueueRebuild, QueueRemove, QueueUnset};

@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use super::op::{
     self, actors, crdt, dht, election, entity, entity_data, entity_deletion, entity_repair,
-    entity_store, gateway, job, job_change, job_queue, kv, mesh, node, raft, rpc, topics, tree,
+    entity_store, gateway, identity, job, job_change, job_queue, kv, mesh, node, raft, rpc, topics,
+    tree,
 };
 use super::operation::{Operation, OperationEntry, UnaryOperation};
 use super::scope::AdminScope;
@@ -76,6 +77,13 @@ operations! {
 
     single Peers            "peers"             Read    [GET "/peers"] reserve -> mesh::PeerList;
     single Connections      "connections"       Read    [GET "/connections"] reserve -> mesh::ConnectionList;
+
+    single IdentityList     "identity_list"     Read    [GET "/identities"] -> identity::IdentityListing;
+    single IdentityLists    "identity_lists"    Read    [] -> identity::RevocationListsText;
+    single IdentityInvite   "identity_invite"   Operate [] -> identity::CreatedInvitation;
+    single IdentityWithdraw "identity_withdraw" Operate [] -> identity::WithdrawnInvitations;
+    single IdentityRevoke   "identity_revoke"   Operate [] reserve -> identity::SpreadRevocation;
+    single IdentityAddList  "identity_add_list" Operate [] reserve -> identity::SpreadRevocation;
 
     single DhtTable         "dht_table"         Read    [GET "/dht/table"] -> dht::DhtTableStatus;
     single DhtGet           "dht_get"           Read    [GET "/dht/records/{space}/{*name}"] -> dht::DhtGetResult;

@@ -24,7 +24,25 @@ pub(super) fn findings(mesh: &Mesh) -> Vec<NodeFinding> {
     let is_expired = until < now;
     let kind =
         if is_expired { FindingKind::CertificateExpired } else { FindingKind::CertificateExpiring };
-    findings.extend(expiry_finding(kind, "this node", until, now));
+    if !credentials.awaits_renewal() {
+        findings.extend(expiry_finding(kind, "this node", until, now));
+    }
+
+    let enrolment = mesh.enrolment();
+    if let Some(error) = enrolment.renewal_failure() {
+        let end = format_date(until.as_secs());
+        let reason =
+            format!("cannot renew the certificate of this node, whose end is {end}: {error}");
+        findings.push(NodeFinding::new(FindingKind::CertificateRenewalFailing, reason));
+    }
+    if let Some(until) = enrolment.issuer_valid_until() {
+        metrics::record_expiry("issuer", until);
+        let finding = expiry_finding(FindingKind::CertificateExpiring, "this issuer", until, now);
+        let remedy =
+            "renew the certificate: `macula identity delegate --dir DIR --authority REALM_DIR`"
+                .to_owned();
+        findings.extend(finding.map(|finding| NodeFinding { remedy, ..finding }));
+    }
 
     // Without enforcement the nodes accept certificates that they do not trust.
     if !is_expired

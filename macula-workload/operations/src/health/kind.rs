@@ -59,7 +59,7 @@ kinds! {
         Draining = "draining", "node", "stop the node, or undo the drain with `macula drain --cancel`";
         /// A certificate that the node presents has expired.
         CertificateExpired = "certificate_expired", "identity",
-            "if that date is still to come, set the clock of this machine; otherwise renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";
+            "if that date is still to come, set the clock of this machine; otherwise start an issuer, or renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";
         /// The realm refuses the node's certificate, which is revoked, foreign or not valid yet.
         CertificateRefused = "certificate_refused", "identity",
             "check the clock of this machine, and the files that `macula identity show` describes; replace a revoked node";
@@ -111,6 +111,9 @@ kinds! {
         SubsystemDegraded = "subsystem_degraded", "node", "read the log of the node";
         /// A reload has found changed settings that only a restart applies.
         RestartRequired = "restart_required", "node", "restart the node; or undo the change, and send the node SIGHUP";
+        /// The node has failed to renew its certificate several times in a row.
+        CertificateRenewalFailing = "certificate_renewal_failing", "identity",
+            "the node keeps trying; `macula identity list` shows the issuers, and `macula identity rotate` renews with the realm's key";
         /// A certificate of the node or of its realm expires within 30 days.
         CertificateExpiring = "certificate_expiring", "identity",
             "renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";

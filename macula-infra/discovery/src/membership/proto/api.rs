@@ -197,6 +197,11 @@ pub enum Input {
         /// Smoothed round-trip time of the connection.
         round_trip: Duration,
     },
+    /// The realm has revoked a member or a departed one.
+    Revoked {
+        /// Revoked node.
+        node: NodeId,
+    },
     /// New addresses or new role of this node.
     ChangeRecord {
         /// Addresses of this node, the best first.

@@ -35,6 +35,8 @@ impl Swim {
         let node = record.node();
         if node == self.local.node() {
             self.merge_own_record(now, &record);
+        } else if record.trust_status() == TrustStatus::Unlisted {
+            // This node does not trust the node, although the sender does: it may lack a revocation list.
         } else if self.members.contains_key(&node) {
             self.merge_member_record(now, record);
         } else if self.departed.get(&node).is_some() {
@@ -212,6 +214,16 @@ impl Swim {
         }
     }
 
+    /// Removes all traces of a revoked node, so that this node neither lists nor contacts it.
+    ///
+    /// Nothing is gossiped: each node acts on the revocation list itself, and the revoked node would refute an accusation.
+    pub(super) fn forget_revoked(&mut self, now: Instant, node: NodeId) {
+        self.remove_member(now, node, self.local.node(), DepartureKind::Crashed);
+        self.departed.remove(&node);
+        self.broadcasts.remove(node);
+        self.seeds.retain(|seed| seed.node != node);
+    }
+
     /// Stores a departed member. The one that is removed for it is no longer gossiped about.
     pub(super) fn store_departed(&mut self, gone: DepartedMember) {
         let max = self.config.departed_max;
@@ -241,7 +253,7 @@ impl Swim {
     /// dialled has to contact this one.
     pub(super) fn add_unverified(&mut self, from: NodeId, record: &SignedNodeRecord) {
         let contact = &record.presence().contact;
-        if contact.addresses.is_empty() || record.trust_status() == TrustStatus::Unlisted {
+        if contact.addresses.is_empty() {
             return;
         }
         if !self.unverified.add(from, contact, self.config.unverified_max) {

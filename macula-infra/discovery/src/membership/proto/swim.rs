@@ -516,6 +516,7 @@ impl Machine for Swim {
             Input::Traffic { node, incarnation, received_at, round_trip } => {
                 self.on_traffic(now, node, incarnation, received_at, round_trip);
             }
+            Input::Revoked { node } => self.forget_revoked(now, node),
             Input::ChangeRecord { addresses, role } => self.change_record(now, addresses, role),
             Input::Reconfigure(config) => self.reconfigure(now, config),
             Input::Leave => self.leave(now),

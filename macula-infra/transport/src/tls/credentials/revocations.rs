@@ -1,11 +1,11 @@
 //! Revocation lists that peers send, beside those of the node's own files.
 
-use macula_core::identity::Certificate;
+use macula_core::identity::{Certificate, X509Fields};
 
 use super::{Credentials, State};
-use crate::close::Side;
 use crate::tls::refusal::PeerVerifyError;
 use crate::tls::revocation_set::{ListRefusal, RevocationSet, SignedList};
+use crate::tls::verify::verify_own;
 
 #[doc(hidden)]
 impl Credentials {
@@ -46,7 +46,7 @@ impl Credentials {
     ///
     /// No signature is verified unless a list has a serial number of the chain, so the check suits all members at once.
     #[must_use]
-    pub fn is_revoked(&self, chain: &[Vec<u8>]) -> bool {
+    pub fn is_revoked(&self, chain: &[impl AsRef<[u8]>]) -> bool {
         let state = self.0.state.load();
         if state.revocations.revokes(chain) {
             return true;
@@ -55,15 +55,33 @@ impl Credentials {
             return false;
         }
 
-        let fields = |der: &Vec<u8>| Certificate::from_der(der.as_slice()).ok()?.parse().ok();
-        let Some(leaf) = chain.first().and_then(fields) else { return false };
         let is_listed =
             chain.iter().filter_map(fields).any(|one| state.listed_serials.contains(&one.serial));
-
         // Two authorities may use the same serial number, so only the whole verification is certain.
-        let while_valid = self.now().max(leaf.validity.not_before).min(leaf.validity.not_after);
-        is_listed
-            && self.judge_at(Side::Acceptor, None, chain, while_valid)
-                == Err(PeerVerifyError::Revoked)
+        is_listed && self.verify_at_any_time(chain) == Err(PeerVerifyError::Revoked)
     }
+
+    /// Verifies that the realm has issued a chain and has not revoked it. The chain need not be valid now.
+    ///
+    /// # Errors
+    ///
+    /// The first [`PeerVerifyError`] that applies.
+    pub fn verify_at_any_time(&self, chain: &[impl AsRef<[u8]>]) -> Result<(), PeerVerifyError> {
+        let state = self.0.state.load();
+        if state.trust.realm().is_none() {
+            return Err(PeerVerifyError::UnknownIssuer);
+        }
+
+        // All certificates of a usable chain are valid at the latest of their beginnings.
+        let beginnings = chain.iter().filter_map(fields).map(|one| one.validity.not_before);
+        verify_own(&state.trust, chain, beginnings.max().unwrap_or_default())?;
+        if state.revocations.revokes(chain) {
+            return Err(PeerVerifyError::Revoked);
+        }
+        Ok(())
+    }
+}
+
+fn fields(der: impl AsRef<[u8]>) -> Option<X509Fields> {
+    Certificate::from_der(der.as_ref()).ok()?.parse().ok()
 }

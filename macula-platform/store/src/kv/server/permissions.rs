@@ -4,7 +4,9 @@
 //! releases apply each log entry in the same way.
 
 use macula_core::identity::NodeId;
-use macula_core::network::{Caller, JOIN_CLUSTER, OPERATOR, PartPath, ReservedOperation};
+use macula_core::network::{
+    Caller, CallerRights, JOIN_CLUSTER, OPERATOR, PartPath, ReservedOperation,
+};
 use macula_platform_raft::ConsensusNode;
 
 use crate::kv::claims::is_member_of;
@@ -133,13 +135,18 @@ fn check_reserved_write(
         KeyUsers::NamedNode if key.ends_with(format!("/{}", caller.node()).as_bytes()) => Ok(()),
         KeyUsers::NamedNode => caller.check_operation(lease_change(member, caller)),
         KeyUsers::Restorers => check_read(caller, ALL, &is_voter),
+        KeyUsers::Issuers if caller.rights().is_none_or(CallerRights::is_issuer) => Ok(()),
+        // Any member can begin a restore, and could so give a token its uses back.
+        KeyUsers::Issuers if is_restoring() => {
+            caller.check_operation(cluster_change(member, caller))
+        }
         KeyUsers::Nobody if is_restoring() => check_read(caller, ALL, &is_voter),
-        KeyUsers::Nobody if is_put => {
+        KeyUsers::Issuers | KeyUsers::Nobody if is_put => {
             let reason =
                 format!("keys below {RESERVED:?} are reserved for Macula: use another prefix");
             Err(caller.deny(&format!("macula.kv.{}", access_name(key)), &reason))
         }
-        KeyUsers::Operators | KeyUsers::Nobody => {
+        KeyUsers::Operators | KeyUsers::Issuers | KeyUsers::Nobody => {
             caller.check_operation(cluster_change(member, caller))
         }
         KeyUsers::Hosts => {

@@ -8,7 +8,7 @@ use macula_core::identity::file::{
     create_private_folder, read_public, read_secret, write_private, write_public, write_secret,
 };
 use macula_core::identity::{Keypair, is_encrypted};
-use macula_workload::identity::{REALM_CERTIFICATES, REALM_KEY, REVOKED};
+use macula_workload::identity::{ISSUER_CERTIFICATE, REALM_CERTIFICATES, REALM_KEY, REVOKED};
 use zeroize::Zeroizing;
 
 use super::realm::{self, issued};
@@ -115,5 +115,10 @@ fn print_result(args: &MoveArgs, files: &[PathBuf]) -> anyhow::Result<()> {
     print_stderr(&escape::line(&format!(
         "keep {to} off-line, and name it with --authority in `macula init --join` and `macula identity`. Earlier backups of {from} still have the key"
     )));
+    if !realm::present(&args.dir, &[ISSUER_CERTIFICATE]).is_empty() {
+        print_stderr(&escape::line(&format!(
+            "the node in {from} stays an issuer, and so can still create nodes. Unlike the realm's key, an issuer can be revoked"
+        )));
+    }
     Ok(())
 }

@@ -7,7 +7,7 @@ use macula_core::escape;
 use macula_core::identity::NodeId;
 use macula_workload::Config;
 use macula_workload::admin::op::raft::ClusterStatus;
-use macula_workload::admin::{AdminRequest, SOCKET, op};
+use macula_workload::admin::{AdminRequest, op};
 use macula_workload::consensus::has_voter_files;
 
 use crate::commands::client::read;
@@ -34,11 +34,11 @@ pub(super) fn check_new_key(folder: &Path, node: NodeId) -> anyhow::Result<()> {
     )
 }
 
-/// Fails if the node that runs in a folder reports that the quorum depends on `node`.
-pub(super) fn check_revocation(folder: &Path, node: NodeId) -> anyhow::Result<()> {
+/// Fails if the node at an admin socket reports that the quorum depends on `node`.
+pub(super) fn check_revocation(socket: &Path, node: NodeId) -> anyhow::Result<()> {
     // A revocation has to work without a running node, and without a store.
     let request = AdminRequest::from(op::RaftStatus { node: None });
-    let Ok(status) = request.send(&folder.join(SOCKET)) else { return Ok(()) };
+    let Ok(status) = request.send(socket) else { return Ok(()) };
     let Ok(status) = read::<ClusterStatus>(&status) else { return Ok(()) };
 
     let node = node.to_string();

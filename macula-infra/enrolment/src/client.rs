@@ -1,0 +1,296 @@
+//! Handle to the enrolment of a node, and the way of a request to an issuer.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::{Certificate, NodeId, digest};
+use macula_core::network::OPERATOR;
+use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_core::wire::{Limits, encode, from_body};
+use macula_infra_discovery::bootstrap;
+use macula_infra_discovery::membership::Membership;
+use macula_infra_peers::actor_inbox::ActorSender;
+use macula_infra_peers::link::{ConnId, PeerConnection};
+use macula_infra_peers::pool::Pool;
+use macula_infra_transport::applicant::MESSAGE_LEN_MAX;
+use macula_infra_transport::tls::{ApplicantHandler, Credentials, ListId};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::{Semaphore, watch};
+
+use crate::config::Config;
+use crate::error::Error;
+use crate::files::EnrolmentFiles;
+use crate::issuer::{IssuerAuthority, Requester};
+use crate::proto::Input;
+use crate::registry::{IssuerRegistry, RecordStore};
+use crate::session;
+use crate::wire::{IssuerRequest, IssuerResponse, IssuerResult};
+
+/// Time in which one issuer has to connect and respond. Two silent issuers leave an applicant the time for a third.
+const ISSUER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Maximum number of requests of other nodes that an issuer works on.
+const REQUESTS_MAX: usize = 128;
+
+/// Rate at which a node forwards the requests of applicants.
+const APPLICANT_RATE: TokenRate = TokenRate { per_s: 50, burst: 200 };
+
+/// Dependencies of the enrolment.
+#[derive(Debug)]
+pub struct EnrolmentParts {
+    /// Certificate and trust of the node.
+    pub credentials: Credentials,
+    /// Members of the mesh.
+    pub membership: Membership,
+    /// Seeds, at which a node with an expired certificate asks for a new one.
+    pub bootstrap: bootstrap::Config,
+    /// Realm whose names the node uses.
+    pub mesh_realm: String,
+    /// Settings of the service.
+    pub config: Config,
+    /// Files of the node.
+    pub files: EnrolmentFiles,
+}
+
+/// Handle to the enrolment of a node. Clones share it.
+#[derive(derive_more::Debug, Clone)]
+#[debug("Enrolment {{ .. }}")]
+pub struct Enrolment(pub(crate) Arc<Shared>);
+
+/// State that outlives the incarnations of the actors.
+pub(crate) struct Shared {
+    pub(crate) parts: EnrolmentParts,
+    /// The pool and the store refer back to this service, so they come later and are removed at the node's end.
+    pool: RwLock<Option<Pool>>,
+    store: RwLock<Option<IssuerRegistry>>,
+    /// Authority of this node, while it is an issuer.
+    pub(crate) issuer: watch::Sender<Option<Arc<IssuerAuthority>>>,
+    pub(crate) requests: Arc<Semaphore>,
+    applicants: Mutex<TokenBucket>,
+    pub(crate) spread: ActorSender<Input>,
+    /// Connections to trusted peers.
+    pub(crate) links: Mutex<BTreeMap<ConnId, Weak<PeerConnection>>>,
+    /// Time of the last change of this node's certificate.
+    pub(crate) renewed_at: Mutex<Option<Instant>>,
+    /// Reason why the renewal keeps failing.
+    pub(crate) renewal_failure: Mutex<Option<Error>>,
+    /// Numbers of the lists in the node's file. The lock is held during a write, so that the newest lists are written last.
+    saved_lists: tokio::sync::Mutex<BTreeMap<ListId, u64>>,
+}
+
+impl Enrolment {
+    /// Creates the enrolment of a node, whose credentials have the [saved lists](crate::restore_lists) already.
+    #[must_use]
+    pub fn new(parts: EnrolmentParts) -> Self {
+        let saved_lists = parts.credentials.revocations().numbers();
+        let shared = Arc::new(Shared {
+            parts,
+            pool: RwLock::default(),
+            store: RwLock::default(),
+            issuer: watch::Sender::default(),
+            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            applicants: Mutex::new(TokenBucket::full(TokioClock.now(), APPLICANT_RATE)),
+            spread: ActorSender::default(),
+            links: Mutex::default(),
+            renewed_at: Mutex::default(),
+            renewal_failure: Mutex::default(),
+            saved_lists: saved_lists.into(),
+        });
+
+        let handler: Weak<Shared> = Arc::downgrade(&shared);
+        shared.parts.credentials.serve_applicants(handler);
+        Self(shared)
+    }
+
+    /// Connects the service to the node's connections.
+    pub fn connect(&self, pool: Pool) {
+        *self.0.pool.write() = Some(pool);
+    }
+
+    /// Connects the service to the key-value store.
+    pub fn connect_store(&self, store: Arc<dyn RecordStore>) {
+        *self.0.store.write() = Some(IssuerRegistry(store));
+    }
+
+    /// Breaks the reference cycles with the pool and the store, after the node has ended.
+    pub fn disconnect(&self) {
+        *self.0.pool.write() = None;
+        *self.0.store.write() = None;
+    }
+
+    /// Makes this node an issuer by a certificate of its realm, or ends that with `None`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Invalid`] if the certificate does not make this node an issuer; nothing changed.
+    pub fn set_issuer(&self, certificate: Option<Certificate>) -> Result<(), Error> {
+        let current = self.0.issuer.borrow().as_ref().map(|issuer| issuer.certificate().clone());
+        if current == certificate {
+            return Ok(());
+        }
+
+        let issuer = certificate.map(|found| IssuerAuthority::new(self.0.credentials(), &found));
+        self.0.issuer.send_replace(issuer.transpose()?.map(Arc::new));
+        Ok(())
+    }
+
+    /// Returns the end of this node's certificate as an issuer, since the Unix epoch. `None` if it is no issuer.
+    #[must_use]
+    pub fn issuer_valid_until(&self) -> Option<Duration> {
+        self.0.issuer.borrow().as_ref().map(|issuer| issuer.validity().not_after)
+    }
+
+    /// Returns the last error of the renewal, if that has failed several times in a row.
+    #[must_use]
+    pub fn renewal_failure(&self) -> Option<Error> {
+        self.0.renewal_failure.lock().clone()
+    }
+
+    /// Returns the members whose release takes no revocation lists from its peers.
+    #[must_use]
+    pub fn outdated_members(&self) -> Vec<NodeId> {
+        self.0.outdated_members()
+    }
+}
+
+impl Shared {
+    pub(crate) const fn credentials(&self) -> &Credentials {
+        &self.parts.credentials
+    }
+
+    pub(crate) fn pool(&self) -> Result<Pool, Error> {
+        self.pool
+            .read()
+            .clone()
+            .ok_or_else(|| Error::Unavailable("the node has stopped".to_owned()))
+    }
+
+    pub(crate) fn registry(&self) -> Result<IssuerRegistry, Error> {
+        let missing = || Error::Unavailable("this node has no key-value store".to_owned());
+        self.store.read().clone().ok_or_else(missing)
+    }
+
+    pub(crate) fn outdated_members(&self) -> Vec<NodeId> {
+        let membership = &self.parts.membership;
+        let is_outdated = |node: &NodeId| {
+            let release = membership.version_of(*node).unwrap_or_default();
+            ["0.1.", "0.2.", "0.3.", "0.4."].iter().any(|earlier| release.starts_with(earlier))
+        };
+        membership
+            .members()
+            .into_iter()
+            .map(|member| member.contact.node)
+            .filter(is_outdated)
+            .collect()
+    }
+
+    /// Writes the revocation lists to their file, unless it has them.
+    pub(crate) async fn save_lists(&self) -> Result<(), Error> {
+        let mut saved = self.saved_lists.lock().await;
+        let revocations = self.credentials().revocations();
+        let numbers = revocations.numbers();
+        if numbers != *saved {
+            self.parts.files.save_lists(&revocations).await?;
+            *saved = numbers;
+        }
+        Ok(())
+    }
+
+    /// Returns the issuers that may be running, in the order in which this node asks them.
+    pub(crate) fn issuers(&self) -> Vec<NodeId> {
+        let own = self.credentials().node();
+        let revocations = self.credentials().revocations();
+        let others = revocations.issuers().map(|scope| scope.node).filter(|node| *node != own);
+        let mut issuers: Vec<NodeId> =
+            others.filter(|node| self.parts.membership.is_member(*node)).collect();
+
+        // Each node has an order of its own, which spreads the load.
+        issuers.sort_by_key(|issuer| digest(&[*own.as_bytes(), *issuer.as_bytes()].concat()));
+        if self.issuer.borrow().is_some() {
+            issuers.insert(0, own);
+        }
+        issuers
+    }
+
+    /// Asks one issuer after the other, until `accept` takes a response or an error is final. All requests can be repeated.
+    pub(crate) async fn ask_issuers<T>(
+        &self,
+        request: &IssuerRequest,
+        accept: impl Fn(IssuerResponse) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut failure = Error::NoIssuer;
+        for issuer in self.issuers() {
+            match self.ask(issuer, request).await.and_then(&accept) {
+                Err(error) if !error.is_final() => failure = failure.or_later(error),
+                decided => return decided,
+            }
+        }
+        Err(failure)
+    }
+
+    pub(crate) async fn ask(&self, issuer: NodeId, request: &IssuerRequest) -> IssuerResult {
+        let asked = async {
+            if issuer == self.credentials().node() {
+                // The owner of this node has the issuer's key, so a role would protect nothing.
+                return self.serve(Requester { node: issuer, is_operator: true }, request).await;
+            }
+
+            let unreachable = |error| {
+                Error::Unavailable(format!("cannot reach the issuer {}: {error}", issuer.short()))
+            };
+            let link = self.pool()?.link(issuer).await.map_err(unreachable)?;
+            session::call(link.link(), request).await
+        };
+
+        let silent =
+            |_elapsed| Error::Unknown(format!("the issuer {} does not respond", issuer.short()));
+        tokio::time::timeout(ISSUER_TIMEOUT, asked).await.map_err(silent)?
+    }
+
+    /// Responds to a request as an issuer.
+    pub(crate) async fn serve(
+        &self,
+        requester: Requester,
+        request: &IssuerRequest,
+    ) -> IssuerResult {
+        let issuer = self.issuer.borrow().clone().ok_or(Error::NoIssuer)?;
+        issuer.serve(self, requester, request).await
+    }
+
+    async fn serve_applicant(&self, request: &[u8]) -> IssuerResult {
+        let admitted = self.applicants.lock().take(TokioClock.now(), APPLICANT_RATE, 1);
+        admitted.map_err(|_wait| Error::Overloaded)?;
+
+        let request: IssuerRequest = from_body(request, &Limits::for_body(MESSAGE_LEN_MAX))
+            .map_err(|_malformed| Error::invalid("the request is malformed"))?;
+        // Any other request would reach the issuer with the rights of this node.
+        if !request.proves_itself() {
+            return Err(Error::Forbidden);
+        }
+        self.ask_issuers(&request, Ok).await
+    }
+}
+
+impl ApplicantHandler for Shared {
+    fn respond(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
+        Box::pin(async move {
+            let result = self.serve_applicant(&request).await.map_err(|error| {
+                tracing::debug!(%error, "refused an applicant");
+                error.for_stranger()
+            });
+            // A result always has an encoding.
+            encode(&result).unwrap_or_default()
+        })
+    }
+}
+
+/// Returns true if a node with these roles may invite and revoke other nodes.
+///
+/// Access rules do not decide this: an invitation can give any role, so a broad rule would hand out all rights.
+pub(crate) fn is_operator(roles: &[String]) -> bool {
+    roles.iter().any(|role| role == OPERATOR)
+}

@@ -1,0 +1,134 @@
+//! Applicants on real connections: what they get, and what they do not.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use macula_core::wire::{decode, encode};
+use macula_infra_transport::applicant::apply;
+use macula_infra_transport::harness::completes;
+use macula_infra_transport::tls::Credentials;
+use macula_infra_transport::{Config, Connection, DialError, Endpoint, LocalNode, Sockets};
+use tokio::sync::mpsc::Receiver;
+
+use super::{TestRealm, enrol_request, id, invite, key};
+use crate::wire::{IssuerRequest, IssuerResult};
+use crate::{Enrolment, EnrolmentToken, Error, enrol};
+
+struct Listener {
+    address: SocketAddr,
+    /// Connections that the endpoint has taken for those of members.
+    members: Receiver<Connection>,
+    _endpoint: Endpoint,
+}
+
+async fn listen(node: &Enrolment) -> Listener {
+    let config = Config { handshake_timeout: Duration::from_secs(60), ..Config::default() };
+    let sockets = Arc::new(Sockets::bind(&config).unwrap());
+    let listen = sockets.listening();
+    let address = listen[0];
+    let credentials = node.0.credentials().clone();
+    let me = LocalNode { credentials, incarnation: 1, listen, realm: [1; 32], seed: None };
+    let (endpoint, members) = Endpoint::start(config, sockets, me).await.unwrap();
+    Listener { address, members, _endpoint: endpoint }
+}
+
+fn leading_to(token: EnrolmentToken, listener: &Listener) -> EnrolmentToken {
+    EnrolmentToken { seeds: vec![listener.address.to_string().parse().unwrap()], ..token }
+}
+
+fn stranger(realm: &TestRealm) -> Credentials {
+    Credentials::of_applicant(&key(7), vec![realm.authority.key().node_id()]).unwrap()
+}
+
+async fn ask(realm: &TestRealm, listener: &Listener, request: &[u8]) -> IssuerResult {
+    decode(&completes(apply(&stranger(realm), listener.address, request)).await.unwrap()).unwrap()
+}
+
+#[tokio::test]
+async fn applicant_gets_its_certificate_and_never_counts_as_a_member() {
+    let issuer = TestRealm::new().issuer(1, None);
+    let mut listener = listen(&issuer).await;
+    let token = leading_to(invite(&issuer, "site7", &[], 1).await, &listener);
+
+    let enrolled = completes(enrol(&token, &key(7), None, Duration::from_secs(30))).await.unwrap();
+    assert_eq!(enrolled.chain[0].node_name().as_deref(), Some("site7"));
+    assert!(
+        listener.members.try_recv().is_err(),
+        "the applicant's connection has reached the pool"
+    );
+}
+
+#[tokio::test]
+async fn applicant_sends_nothing_to_a_node_of_another_realm() {
+    let impostor = TestRealm::with_key(201).issuer(2, None);
+    let listener = listen(&impostor).await;
+    let token =
+        leading_to(invite(&TestRealm::new().issuer(1, None), "site7", &[], 1).await, &listener);
+
+    let refused =
+        completes(enrol(&token, &key(7), None, Duration::from_secs(30))).await.unwrap_err();
+    assert_eq!(refused, Error::OtherRealm(listener.address.to_string()));
+}
+
+#[tokio::test]
+async fn applicant_has_no_right_of_the_node_that_it_asks() {
+    let realm = TestRealm::new();
+    let issuer = realm.issuer(1, None);
+    let listener = listen(&issuer).await;
+
+    let revocation = IssuerRequest::Revoke { node: id(8), roles: None, serials: Vec::new() };
+    assert_eq!(ask(&realm, &listener, &encode(&revocation).unwrap()).await, Err(Error::Forbidden));
+    assert!(matches!(ask(&realm, &listener, &[0xc1; 900]).await, Err(Error::Invalid(_))));
+}
+
+#[tokio::test]
+async fn applicant_learns_no_address_from_an_error() {
+    let realm = TestRealm::new();
+    let issuer = realm.issuer(1, None);
+    let listener = listen(&issuer).await;
+    let request = enrol_request(&invite(&issuer, "site7", &[], 1).await, 7);
+    realm.store.is_down.store(true, Ordering::Relaxed);
+
+    let error = ask(&realm, &listener, &encode(&request).unwrap()).await.unwrap_err();
+    assert!(matches!(&error, Error::Unavailable(text) if !text.contains("192.0.2.1")), "{error:?}");
+}
+
+#[tokio::test]
+async fn realm_without_issuers_refuses_applicants_in_the_handshake() {
+    let realm = TestRealm::new();
+    let member = realm.member(1, &[]);
+    let listener = listen(&member).await;
+    let refused = completes(apply(&stranger(&realm), listener.address, b"")).await;
+    assert!(matches!(refused, Err(DialError::RefusedByPeer { .. })), "{refused:?}");
+}
+
+#[tokio::test]
+async fn one_address_has_an_eighth_of_the_applicants() {
+    let realm = TestRealm::new();
+    let issuer = realm.issuer(1, None);
+    let listener = listen(&issuer).await;
+    let config = Config::default();
+    let sockets = Arc::new(Sockets::bind(&config).unwrap());
+    let me = LocalNode {
+        credentials: stranger(&realm),
+        incarnation: 0,
+        listen: Vec::new(),
+        realm: [0; 32],
+        seed: None,
+    };
+    let (endpoint, _incoming) = Endpoint::start(config, sockets, me).await.unwrap();
+
+    // These applicants send no request, and so keep their places for seconds.
+    let dials = (0..8).map(|_| endpoint.dial(listener.address, None));
+    let results = completes(futures_util::future::join_all(dials)).await;
+    let admitted: Vec<&Connection> = results.iter().flatten().collect();
+    assert_eq!(admitted.len(), 4, "{results:?}");
+    let peer = &admitted[0].opener;
+    assert_eq!(
+        (peer.incarnation, peer.listen.len(), peer.uses_realm),
+        (0, 0, [0; 32]),
+        "the welcome tells too much"
+    );
+}

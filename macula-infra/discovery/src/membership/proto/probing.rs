@@ -29,6 +29,7 @@ use macula_core::identity::NodeId;
 use super::super::event::{DepartureKind, event};
 use super::super::update::{Accusation, MemberStatus, Update};
 use super::api::{GossipBody, MembershipViolation, Output};
+use super::health::Postponement;
 use super::suspicion_timeout::{RefutationTimeouts, Suspicion};
 use super::swim::{IndirectPing, MemberProbe, Stage, Swim, Timer};
 use super::table::{DepartedMember, MemberEntry};
@@ -117,7 +118,14 @@ impl Swim {
         }
 
         let nonce = self.entropy.next_u64();
-        let probe = MemberProbe { target, version, sent_at: now, relays: None, nacks: Vec::new() };
+        let probe = MemberProbe {
+            target,
+            version,
+            sent_at: now,
+            relays: None,
+            nacks: Vec::new(),
+            postponement: Postponement::default(),
+        };
         self.probes.insert(nonce, probe);
         self.stats.probes += 1;
 
@@ -146,6 +154,7 @@ impl Swim {
 
         if let Some(probe) = self.probes.get_mut(&nonce) {
             probe.relays = Some(relays);
+            probe.postponement = Postponement::default();
         }
         self.timers.set(Timer::Probe(nonce), now + wait * INDIRECT_TIMEOUTS);
         self.watch_traffic(now, target);
@@ -429,6 +438,18 @@ impl Swim {
 
 /// Suspicion.
 impl Swim {
+    /// Returns a later time for a timer that would accuse a member, if responses may still be unread after a stall.
+    pub(super) fn postpone_accusation(&mut self, now: Instant, timer: Timer) -> Option<Instant> {
+        let postponement = match timer {
+            Timer::Probe(nonce) => &mut self.probes.get_mut(&nonce)?.postponement,
+            Timer::Suspicion(node) => {
+                &mut self.members.get_mut(&node)?.suspicion.as_mut()?.postponement
+            }
+            _ => return None,
+        };
+        self.stalls.postpone(now, postponement)
+    }
+
     /// Suspects a member, or adds an accuser to its suspicion.
     pub(super) fn suspect(&mut self, now: Instant, node: NodeId, accuser: NodeId, is_down: bool) {
         let timeouts = self.refutation_timeouts(node);

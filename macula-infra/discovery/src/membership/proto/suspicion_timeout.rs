@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 
+use super::health::Postponement;
+
 /// Maximum number of stored accusers of one suspect.
 const ACCUSERS_MAX: usize = 17;
 
@@ -16,6 +18,8 @@ pub(super) struct Suspicion {
     accusers: Vec<NodeId>,
     /// True if the minimum timeout applies in any case.
     is_expedited: bool,
+    /// Wait of the removal for the recovery of this node.
+    pub(super) postponement: Postponement,
 }
 
 /// Timeouts of suspects.
@@ -29,7 +33,7 @@ pub(super) struct RefutationTimeouts {
 
 impl Suspicion {
     pub(super) fn new(since: Instant, accuser: NodeId, is_expedited: bool) -> Self {
-        Self { since, accusers: vec![accuser], is_expedited }
+        Self { since, accusers: vec![accuser], is_expedited, postponement: Postponement::default() }
     }
 
     pub(super) fn first_accuser(&self) -> Option<NodeId> {
@@ -59,7 +63,10 @@ impl Suspicion {
 
     /// Begins the timeout again, because a packet of the suspect has arrived at this time.
     pub(super) fn extend(&mut self, received_at: Instant) {
-        self.since = self.since.max(received_at);
+        if received_at > self.since {
+            self.since = received_at;
+            self.postponement = Postponement::default();
+        }
     }
 
     /// Returns the end of the timeout, which shrinks from the maximum to the minimum with the

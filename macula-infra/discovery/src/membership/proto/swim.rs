@@ -32,7 +32,7 @@ use super::api::{
 };
 use super::broadcasts::BroadcastQueue;
 use super::first_view::FirstView;
-use super::health::{Awareness, StallDetector};
+use super::health::{Awareness, Postponement, StallDetector};
 use super::probe_list::ProbeList;
 use super::probing::Heartbeat;
 use super::table::{Departed, MemberEntry, ViewChecksums};
@@ -128,6 +128,8 @@ pub(super) struct MemberProbe {
     pub(super) relays: Option<Vec<NodeId>>,
     /// Relays that have reported a missing response so far.
     pub(super) nacks: Vec<NodeId>,
+    /// Wait of the current stage for the recovery of this node.
+    pub(super) postponement: Postponement,
 }
 
 impl MemberProbe {
@@ -200,7 +202,7 @@ pub struct Swim {
     pub(super) watched: BTreeSet<NodeId>,
     pub(super) heartbeats: BTreeMap<NodeId, Heartbeat>,
     pub(super) health: Awareness,
-    stalls: StallDetector,
+    pub(super) stalls: StallDetector,
     pub(super) round_trip: RttEstimator,
     pub(super) pushed_at: Option<Instant>,
     pub(super) refuted_at: Option<Instant>,
@@ -529,10 +531,7 @@ impl Machine for Swim {
         }
 
         while let Some(timer) = self.timers.due(now) {
-            // After a stall, responses may still be unread. So a timer that would accuse a member
-            // waits.
-            let accuses = matches!(timer, Timer::Probe(_) | Timer::Suspicion(_));
-            if accuses && let Some(later) = self.stalls.recovering_until(now) {
+            if let Some(later) = self.postpone_accusation(now, timer) {
                 self.timers.set(timer, later);
                 continue;
             }

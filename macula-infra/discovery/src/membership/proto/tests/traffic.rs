@@ -84,6 +84,18 @@ impl Observer {
         None
     }
 
+    /// Handles each deadline 300 ms late, and returns the first event.
+    fn next_event_while_starved(&mut self, within: Duration) -> Option<Event> {
+        let end = self.now + within;
+        while self.now < end {
+            let (deadline, _) = self.swim.poll_timeout().unwrap();
+            if let Some(event) = self.wake_at(deadline.max(self.now) + ms(300)).first() {
+                return Some(*event);
+            }
+        }
+        None
+    }
+
     /// Handles deadlines until the slow member is probed. Returns the time of the ping.
     fn until_probed(&mut self) -> Instant {
         while !self.swim.probed.contains(&node(Address(SLOW))) {
@@ -204,4 +216,24 @@ fn node_with_a_short_stall_in_each_second_removes_crashed_member_in_the_end() {
         late.or_else(|| observer.next_event(ms(500)))
     });
     assert_eq!(event, Some(crashed()));
+}
+
+#[test]
+fn node_that_is_always_starved_removes_only_the_crashed_member() {
+    let mut observer = Observer::new(ms(1));
+    observer.silent_at = observer.now + secs(300);
+    assert_eq!(observer.next_event_while_starved(secs(300)), None);
+
+    let suspected = observer.next_event_while_starved(secs(20));
+    assert!(matches!(suspected, Some(Event::Suspected { .. })), "{suspected:?}");
+    assert_eq!(observer.next_event_while_starved(secs(10)), Some(crashed()));
+}
+
+#[test]
+fn node_that_is_always_starved_keeps_suspect_while_its_packets_arrive() {
+    let mut observer = Observer::new(ms(1));
+    observer.silent_at = observer.now + secs(300);
+    observer.report_slow_member_down();
+    assert_eq!(observer.next_event_while_starved(secs(300)), None);
+    assert_eq!(observer.next_event_while_starved(secs(10)), Some(crashed()));
 }

@@ -196,12 +196,12 @@ impl AdminInterfaces {
 fn watched_folders(config: &Config, is_voter: bool) -> Vec<WatchedFolder> {
     let of_voter = if is_voter { config.consensus().folder } else { None };
     let folders = [
-        ("consensus", of_voter, false),
-        ("crdt", config.crdt().folder, false),
-        ("data", data_folder(config), true),
+        ("consensus", of_voter, true),
+        ("crdt", config.crdt().folder, true),
+        ("data", data_folder(config), false),
     ];
-    let watched = folders.into_iter().filter_map(|(name, path, may_be_read_only)| {
-        Some(WatchedFolder { name, path: path?, may_be_read_only })
+    let watched = folders.into_iter().filter_map(|(name, path, stores_data)| {
+        Some(WatchedFolder { name, path: path?, stores_data })
     });
     watched.collect()
 }

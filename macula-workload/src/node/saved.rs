@@ -1,7 +1,7 @@
 //! Files that a running node writes now and then: its routing table, which finds the mesh again when all
-//! seeds are gone, and its counters.
+//! seeds are gone, and its counters. Both are written only if they have changed, so an idle node leaves its disk alone.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,6 +12,7 @@ use futures_util::FutureExt as _;
 use macula_core::counters::Counters;
 use macula_core::identity::NodeId;
 use macula_core::identity::file::{read_public, write_private};
+use macula_core::os::FileVersion;
 use macula_infra::contact::Contact;
 use macula_infra::dht::proto::table::{RoutingSnapshot, SavedPeer};
 use macula_infra::membership::MembershipInternals as _;
@@ -21,7 +22,7 @@ use macula_infra::mesh::Mesh;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-/// Interval at which the table is written even if its size is unchanged.
+/// Interval at which changes are written that leave the size of the table as it is, and those of the counters.
 const WRITE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Interval at which the table's size is checked.
@@ -56,6 +57,31 @@ struct TableFileContent {
     own: Vec<SocketAddr>,
 }
 
+impl TableFileContent {
+    /// Returns the addresses by which a node finds its mesh again. A change of anything else is not worth a write.
+    fn addresses(&self) -> SavedAddresses {
+        let direct = self.entries.iter().flat_map(|saved| {
+            let Contact { node, addresses, .. } = saved.contact.without_relayed();
+            addresses.into_iter().map(move |address| (node, address))
+        });
+        SavedAddresses { peers: direct.collect(), own: self.own.iter().copied().collect() }
+    }
+}
+
+/// Direct addresses in the file of a routing table.
+#[derive(Debug, PartialEq, Eq)]
+struct SavedAddresses {
+    peers: BTreeSet<(NodeId, SocketAddr)>,
+    own: BTreeSet<SocketAddr>,
+}
+
+/// State of the file after a write.
+#[derive(Debug, PartialEq, Eq)]
+struct WrittenTable {
+    addresses: SavedAddresses,
+    version: Option<FileVersion>,
+}
+
 /// Periodic writer of the routing table, until it is dropped.
 #[derive(Debug)]
 pub(super) struct RoutingTableSaver {
@@ -65,7 +91,12 @@ pub(super) struct RoutingTableSaver {
 
 impl RoutingTableSaver {
     pub(super) fn start(path: PathBuf, mesh: Mesh) -> Self {
-        let file = Arc::new(RoutingTableFile { path, mesh, last_error: Mutex::default() });
+        let file = Arc::new(RoutingTableFile {
+            path,
+            mesh,
+            written: Mutex::default(),
+            last_error: Mutex::default(),
+        });
         Self {
             task: tokio::spawn(Arc::clone(&file).save_periodically().boxed()).abort_handle(),
             file,
@@ -76,6 +107,8 @@ impl RoutingTableSaver {
 impl Drop for RoutingTableSaver {
     fn drop(&mut self) {
         self.task.abort();
+        // The last write also stores the members without direct addresses, and when each node was seen.
+        self.file.written.lock().take();
         log_once(&self.file.last_error, self.file.write());
     }
 }
@@ -84,6 +117,8 @@ impl Drop for RoutingTableSaver {
 struct RoutingTableFile {
     path: PathBuf,
     mesh: Mesh,
+    /// Result of the last write, if that has succeeded.
+    written: Mutex<Option<WrittenTable>>,
     /// The error that was logged last.
     last_error: Mutex<Option<String>>,
 }
@@ -122,7 +157,8 @@ impl RoutingTableFile {
         }
     }
 
-    /// Writes the table, unless it is empty: then the existing file is more useful.
+    /// Writes the table, unless the file has its addresses already. An empty table is not written either, because the
+    /// existing file is more useful.
     fn write(&self) -> io::Result<()> {
         let table = table(&self.mesh);
         if table.entries.is_empty() {
@@ -138,7 +174,19 @@ impl RoutingTableFile {
         }
 
         let table = TableFileContent { entries: table.entries, own };
-        write_private(&self.path, &serde_json::to_vec(&table)?).map_err(io::Error::other)
+        let state = || WrittenTable {
+            addresses: table.addresses(),
+            version: FileVersion::of(&self.path).ok(),
+        };
+        let current = Some(state());
+        if *self.written.lock() == current {
+            return Ok(());
+        }
+
+        self.written.lock().take();
+        write_private(&self.path, &serde_json::to_vec(&table)?).map_err(io::Error::other)?;
+        *self.written.lock() = Some(state());
+        Ok(())
     }
 }
 

@@ -1,4 +1,7 @@
-//! Findings about the disks of a node: a small write shows whether each one still works.
+//! Findings about the disks of a node: their free space, and whether a small write still works.
+//!
+//! Only folders with data that the node acknowledges get the write. A node that stores nothing leaves its disk alone,
+//! because flash memory wears with each sync.
 
 use std::io::{self, ErrorKind, Write as _};
 use std::ops::RangeInclusive;
@@ -62,8 +65,8 @@ pub struct WatchedFolder {
     pub name: &'static str,
     /// Path of the folder, which may not exist yet.
     pub path: PathBuf,
-    /// True if the node also works when it may not write there.
-    pub may_be_read_only: bool,
+    /// True if the node acknowledges writes to the folder. Of other folders, only the free space is read.
+    pub stores_data: bool,
 }
 
 /// Tests the folders with `write` until the future is dropped. A disk that hangs blocks one thread.
@@ -131,14 +134,23 @@ fn examine(
         return None;
     }
 
-    let written = write(&folder.path);
-    let is_read_only = written.as_ref().is_err_and(|error| {
-        matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
-    });
-    if is_read_only && folder.may_be_read_only {
+    let written = if folder.stores_data {
+        write(&folder.path)
+    } else {
+        os::disk::check_writable(&folder.path)
+    };
+    if is_read_only_by_choice(folder, &written) {
         return None;
     }
     Some((device, finding(&folder.path, &written, space)))
+}
+
+/// Returns true if a folder is read-only, and the node also works so.
+fn is_read_only_by_choice(folder: &WatchedFolder, written: &io::Result<()>) -> bool {
+    let is_read_only = written.as_ref().is_err_and(|error| {
+        matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied)
+    });
+    is_read_only && !folder.stores_data
 }
 
 fn finding(
@@ -183,11 +195,11 @@ mod tests {
 
     use super::{
         DiskSpace, FindingKind as Kind, ReportedFindings, STALLED_AFTER, WatchedFolder, examine,
-        finding, watch,
+        finding, is_read_only_by_choice, watch,
     };
 
-    fn folder(may_be_read_only: bool) -> WatchedFolder {
-        WatchedFolder { name: "data", path: std::env::temp_dir(), may_be_read_only }
+    fn folder(stores_data: bool) -> WatchedFolder {
+        WatchedFolder { name: "data", path: std::env::temp_dir(), stores_data }
     }
 
     #[test]
@@ -214,9 +226,15 @@ mod tests {
     #[test]
     fn read_only_folder_is_a_finding_only_if_the_node_must_write_there() {
         let refuse = |_: &Path| Err(ErrorKind::ReadOnlyFilesystem.into());
-        assert_eq!(examine(&folder(true), &[], refuse), None);
-        let (_device, finding) = examine(&folder(false), &[], refuse).unwrap();
+        assert!(is_read_only_by_choice(&folder(false), &refuse(Path::new("data"))));
+        let (_device, finding) = examine(&folder(true), &[], refuse).unwrap();
         assert_eq!(finding.unwrap().kind, Kind::DiskFailing);
+    }
+
+    #[test]
+    fn folder_without_stored_data_gets_no_write() {
+        let examined = examine(&folder(false), &[], |_| panic!("the check has written"));
+        assert!(examined.is_some());
     }
 
     #[tokio::test(start_paused = true)]
@@ -229,7 +247,7 @@ mod tests {
         };
         let reported = ReportedFindings::default();
         let is_stalled = || reported.all().iter().any(|of| of.kind == Kind::DiskStalled);
-        let watching = tokio::spawn(watch(vec![folder(false)], reported.clone(), hang_once));
+        let watching = tokio::spawn(watch(vec![folder(true)], reported.clone(), hang_once));
         tokio::task::yield_now().await;
         let was_stalled_early = is_stalled();
         tokio::time::advance(STALLED_AFTER * 2).await;
@@ -245,7 +263,7 @@ mod tests {
     #[test]
     fn folder_that_does_not_exist_yet_is_no_finding() {
         let parent = crate::tests::TestFolder::new();
-        let missing = WatchedFolder { path: parent.0.join("missing"), ..folder(false) };
+        let missing = WatchedFolder { path: parent.0.join("missing"), ..folder(true) };
         assert_eq!(examine(&missing, &[], |_| Err(io::Error::other("I/O"))), None);
     }
 }

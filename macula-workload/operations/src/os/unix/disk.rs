@@ -1,4 +1,4 @@
-//! Temporary files on Unix.
+//! Temporary files, and rights to folders, on Unix.
 
 use std::fs::File;
 use std::io;
@@ -10,6 +10,11 @@ use rustix::io::Errno;
 /// Returns true if the process has too many open files.
 pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::MFILE)
+}
+
+/// Checks that this process may write to a folder, without a write.
+pub(crate) fn check_writable(folder: &Path) -> io::Result<()> {
+    Ok(rustix::fs::access(folder, rustix::fs::Access::WRITE_OK)?)
 }
 
 /// Creates a file that ends with its handle. Only file systems without unnamed files use `name`.

@@ -13,6 +13,11 @@ pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
     error.raw_os_error() == Some(ERROR_TOO_MANY_OPEN_FILES)
 }
 
+/// Checks that a folder is there. Only a write would show whether this process may write to it.
+pub(crate) fn check_writable(folder: &Path) -> io::Result<()> {
+    folder.metadata().map(drop)
+}
+
 /// Creates a file that ends with its handle.
 pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
     // The name of a deleted file stays taken while a virus scanner has the file open.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_core::clock::{Clock as _, TokioClock, format_duration};
 use macula_core::conditions::ConditionSet;
 use macula_core::features::FeatureSet;
 use macula_core::identity::NodeId;
@@ -29,6 +30,12 @@ use crate::frames::wire::PortFrame;
 use crate::frames::{self, ServedPort};
 use crate::mesh::Mesh;
 
+/// Time for the acknowledgement of a keep-alive probe and of its repetitions, besides [`SILENCE_ROUND_TRIPS`].
+const SILENCE_MARGIN: Duration = Duration::from_secs(1);
+
+/// Number of round trips that a keep-alive probe and its repetitions may take.
+const SILENCE_ROUND_TRIPS: u32 = 4;
+
 /// Client of a named port on other nodes.
 #[derive(derive_more::Debug, Clone)]
 #[debug("RemotePortClient {{ name: {name:?}, .. }}")]
@@ -38,6 +45,8 @@ pub struct RemotePortClient {
     name: Arc<str>,
     /// Path of the port in access rules.
     path: Arc<str>,
+    /// Interval of the transport's keep-alive probes, if a request ends when these get no acknowledgement.
+    keep_alive: Option<Duration>,
 }
 
 /// The deprecation notes of `asking` and `answering` name these methods, so programs may call them.
@@ -46,7 +55,12 @@ impl Mesh {
     /// Returns a client of a named port on other nodes.
     #[must_use]
     pub fn port_client(&self, name: &str) -> RemotePortClient {
-        RemotePortClient { calling: self.calling.clone(), name: port(name), path: name.into() }
+        RemotePortClient {
+            calling: self.calling.clone(),
+            name: port(name),
+            path: name.into(),
+            keep_alive: None,
+        }
     }
 
     /// Serves the requests of other nodes to a port.
@@ -72,6 +86,42 @@ impl Mesh {
 }
 
 impl RemotePortClient {
+    /// Makes a long call fail when its connection falls silent, so that the caller can turn to another node.
+    ///
+    /// `keep_alive` is that of the transport. Its probes are sent in any case, so the check causes no traffic.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn failing_on_silence(self, keep_alive: Duration) -> Self {
+        Self { keep_alive: Some(keep_alive), ..self }
+    }
+
+    /// Completes when the connection of a call that begins now has missed the acknowledgement of a keep-alive probe.
+    async fn silence(&self, node: NodeId, keep_alive: Duration) -> PortError {
+        let mut heard_at = TokioClock.now();
+        let mut connection = None;
+        loop {
+            // The call stays on its connection, even if the pool gets a better one.
+            if connection.is_none() {
+                connection =
+                    self.calling.pool.try_acquire(node).map(|guard| Arc::clone(guard.link()));
+            }
+            let peer = connection.as_ref().map(|connection| connection.peer());
+            let round_trip = peer.and_then(|peer| peer.round_trip()).unwrap_or_default();
+            let limit = keep_alive + SILENCE_MARGIN + round_trip * SILENCE_ROUND_TRIPS;
+            tokio::time::sleep_until((heard_at + limit).into()).await;
+
+            match peer.and_then(|peer| peer.received_at()) {
+                Some(received_at) if received_at > heard_at => heard_at = received_at,
+                Some(_) => {
+                    let limit = format_duration(limit);
+                    return PortError::NoAnswer(format!("the connection was silent for {limit}"));
+                }
+                // The call is local, waits for its connection, or fails because that is closed.
+                None => heard_at = TokioClock.now(),
+            }
+        }
+    }
+
     fn send<'a>(
         &'a self,
         call: OutboundCall<'a>,
@@ -96,7 +146,19 @@ impl RequestClient for RemotePortClient {
         request: Bytes,
         timeout: Duration,
     ) -> BoxedFuture<'a, Result<Bytes, PortError>> {
-        self.send(OutboundCall::new(&self.calling, node, &self.name, timeout), request)
+        let response =
+            self.send(OutboundCall::new(&self.calling, node, &self.name, timeout), request);
+        let keep_alive =
+            self.keep_alive.filter(|keep_alive| timeout > *keep_alive + SILENCE_MARGIN);
+        let Some(keep_alive) = keep_alive else { return response };
+
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                response = response => response,
+                error = self.silence(node, keep_alive) => Err(error),
+            }
+        })
     }
 
     fn call_urgently<'a>(

@@ -3,6 +3,7 @@
 mod actors;
 mod builders;
 mod deprecated;
+mod idle;
 mod services;
 mod stop;
 mod streams;

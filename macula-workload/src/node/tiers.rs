@@ -189,7 +189,8 @@ fn consensus_parts(
         store_size: config.store_size,
         has_seeds: !config.mesh.bootstrap.seeds.is_empty() || !config.peers.is_empty(),
         raft: Arc::new(mesh.port_client(RAFT)),
-        kv: Arc::new(mesh.port_client(KV)),
+        // An idle watch waits long at one voter, and has to notice that it has lost the link.
+        kv: Arc::new(mesh.port_client(KV).failing_on_silence(config.transport.keep_alive)),
         change: Arc::new(mesh.port_client(CHANGE)),
         known_voters: Arc::new(mesh.port_client(KNOWN_VOTERS)),
         directory: mesh.directory(),

@@ -366,6 +366,8 @@ fn build(
     let known = saved_contacts(&discovery, &book);
     let membership = Membership::new(credentials.clone(), known, &discovery.membership);
     dht.wait_for_mesh(membership.is_known());
+    let named = membership.clone();
+    dht.set_member_names(move || named.names());
     let nat = Nat::new(relay.clone(), membership.clone(), sockets.reach_other_machines());
     let enrolment = enrolment_handle(&credentials, &membership, &discovery, &options);
 

@@ -34,7 +34,7 @@ use macula_core::identity::NodeId;
 use macula_core::network::{AnnouncedProvider, NameStoreError};
 use macula_core::random::SeededRng;
 use macula_infra_discovery::dht::find_providers;
-use macula_infra_discovery::dht::{ACTOR, Dht, PROCEDURE};
+use macula_infra_discovery::dht::{ACTOR, Dht, DhtInternals as _, PROCEDURE};
 use macula_infra_discovery::membership::Membership;
 use macula_infra_discovery::registration::RegisteredNames;
 use macula_infra_peers::link::ConnectionGuard;
@@ -200,6 +200,12 @@ impl Resolver {
             }
             (providers, lookup_error)
         })
+    }
+
+    /// Returns the error for a name without providers, if a node whose time differs from this node's may serve it.
+    pub(crate) fn clock_failure(&self) -> Option<LocateError> {
+        let conflict = self.0.directory.clock_conflict()?;
+        Some(NameStoreError::Unavailable(format!("no provider was found, but {conflict}")).into())
     }
 
     /// Returns true if this node knows that the mesh has no other node that could be a provider.

@@ -6,6 +6,7 @@
 
 mod actor;
 mod client;
+mod clock;
 mod directory;
 mod error;
 pub mod key;
@@ -34,6 +35,8 @@ pub use client::{DhtEntryInternals, DhtInternals};
 pub use directory::find_providers;
 pub use error::{Error, MembersUnknown};
 pub use session::DhtService;
+#[doc(hidden)]
+pub use skew::ClockWarning;
 pub use store_access::{ACTOR, PROCEDURE, RELAY};
 
 #[cfg(test)]

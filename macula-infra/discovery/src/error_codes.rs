@@ -15,7 +15,8 @@ macula_core::error_codes! {
         | Self::TooLasting { .. } => Invalid,
         Self::Failed(DhtQueryError::NotProvided) => NotFound,
         Self::Failed(DhtQueryError::Busy(_)) => Overloaded,
-        Self::Failed(DhtQueryError::Alone) | Self::MembersUnknown(_) => Unavailable,
+        Self::Failed(DhtQueryError::Alone | DhtQueryError::NoReplica { .. }) | Self::MembersUnknown(_)
+        | Self::ClockSkew(_) => Unavailable,
         Self::Failed(DhtQueryError::Unanswered { .. }) | Self::Restarting | Self::TimedOut { .. } => Unknown,
         Self::Exhausted(_) => Full,
         // Some nodes may have stored the record.

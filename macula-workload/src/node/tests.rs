@@ -2,6 +2,7 @@
 
 mod actors;
 mod builders;
+mod clocks;
 mod deprecated;
 mod idle;
 mod services;

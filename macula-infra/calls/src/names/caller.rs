@@ -472,11 +472,12 @@ impl<'a> ProviderSearch<'a> {
 
     /// Returns the reason why the search could not find out whether the name has providers.
     pub(super) fn failure(&self) -> Option<LocateError> {
-        match &self.outcome {
+        let failure = match &self.outcome {
             Some(Ok(())) => None,
             Some(Err(error)) => Some(error.clone()),
             None => Some(slow_directory()),
-        }
+        };
+        self.names.clock_failure().or(failure)
     }
 }
 

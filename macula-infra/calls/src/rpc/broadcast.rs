@@ -34,6 +34,7 @@ impl<R> Broadcast<R> {
         let (providers, lookup_error) =
             found.map_err(|_elapsed| CallError::TimedOut { within: target.timeout })?;
         if providers.is_empty() {
+            let lookup_error = names.clock_failure().or(lookup_error);
             let not_found = lookup_error.map(|error| Unavailability::NotFound(error.to_string()));
             return Err(CallError::Unavailable(not_found.unwrap_or_else(|| target.no_provider())));
         }

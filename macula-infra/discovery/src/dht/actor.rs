@@ -21,7 +21,6 @@ use ractor::Actor;
 use tokio::task::JoinSet;
 
 use super::client::{Dht, DhtInternals as _};
-use super::metrics;
 use super::proto::limits::DhtPenaltyReason;
 use super::proto::node::{Config, DhtMode, Input, Kademlia, Output, RecordRole};
 use super::proto::requests::RequestId;
@@ -29,24 +28,13 @@ use super::proto::table::RoutingSnapshot;
 use super::proto::time::ClockReading;
 use super::session::{REPLY, REQUEST, undelivered};
 use super::wire::{DhtRejectReason, Request};
+use super::{clock, metrics};
 
 /// Maximum number of queued inputs. Further ones are rejected with an error.
 const INBOX_LEN_MAX: usize = 65_536;
 
 /// Interval at which the routing table is saved for the actor's next incarnation.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Interval at which this node's wall clock is checked for adjustments.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Minimum pause of the process after which it issues its providers again.
-const PAUSE_MIN: Duration = Duration::from_secs(60);
-
-/// Maximum drift between the wall clock and the monotonic one before the DHT is notified.
-const DRIFT_MAX: Duration = Duration::from_millis(500);
-
-/// Minimum difference that shows that the clock was set, and did not only drift.
-const SET_MIN: Duration = Duration::from_secs(1);
 
 /// Dependencies of the actor.
 #[expect(missing_debug_implementations, reason = "the parts only go to `worker`")]
@@ -100,7 +88,7 @@ pub fn worker(
             dht.published().into_iter().for_each(|input| inbox.push_unbounded(input));
         }
 
-        let mut tasks = JoinSet::from_iter([follow_clock(dht.clone())]);
+        let mut tasks = JoinSet::from_iter([clock::follow(dht.clone(), frames.clone())]);
         tasks.spawn(forget_former_members(Arc::clone(&parts), saved));
         let effects = DhtEffects {
             dht: dht.clone(),
@@ -130,34 +118,6 @@ async fn forget_former_members(parts: Arc<DhtParts>, saved: RoutingSnapshot) {
         if !members.contains(&node) && parts.dht.peers().lock().add_former(node) {
             parts.dht.gone(node);
         }
-    }
-}
-
-/// Notifies the DHT when this node's wall clock has jumped or its process was paused, for as long as the future is polled.
-async fn follow_clock(dht: Dht) {
-    let read = || ClockReading { now: TokioClock.now(), since_epoch: dht.since_epoch() };
-    let mut last = read();
-    loop {
-        let slept_at = TokioClock.now();
-        tokio::time::sleep(CLOCK_CHECK_INTERVAL).await;
-
-        let read = read();
-        if read.now >= slept_at + PAUSE_MIN {
-            dht.actor().send(Input::Resumed);
-        }
-
-        let expected = last.since_epoch + read.now.saturating_duration_since(last.now);
-        let drift = read.since_epoch.abs_diff(expected);
-        if drift <= DRIFT_MAX {
-            continue;
-        }
-
-        if drift >= SET_MIN {
-            let side = if read.since_epoch > expected { "forward" } else { "back" };
-            tracing::info!("this node's clock was set {side} by {} s", drift.as_secs());
-        }
-        dht.actor().send(Input::WallClock(read.since_epoch));
-        last = read;
     }
 }
 
@@ -202,7 +162,7 @@ impl Effects<Kademlia> for DhtEffects {
                     return;
                 }
 
-                match (Request { ops }).encode_at(self.dht.since_epoch()) {
+                match (Request { ops }).encode_at(self.dht.time()) {
                     Ok(body) => self.send(&to, REQUEST, id.0, body),
                     Err(error) => {
                         tracing::error!(%error, "failed to encode DHT request");
@@ -210,7 +170,7 @@ impl Effects<Kademlia> for DhtEffects {
                     }
                 }
             }
-            Output::Reply { to, id, reply } => match reply.encode_at(self.dht.since_epoch()) {
+            Output::Reply { to, id, reply } => match reply.encode_at(self.dht.time()) {
                 Ok(body) => self.send(&Contact::new(to, []), REPLY, id, body),
                 Err(error) => tracing::error!(%error, "failed to encode DHT response"),
             },

@@ -11,18 +11,20 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock, deadline_after};
 use macula_core::driver::InputQueue;
 use macula_core::identity::NodeId;
+use macula_core::machine::Machine as _;
 use macula_infra_peers::actor_inbox::{ActorSender, TrySendError};
 use macula_infra_peers::pool::AddressBook;
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::memory::MemoryPermit;
 use macula_infra_transport::tls::Credentials;
-use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::error::Error;
 use super::key::KademliaId;
 use super::peers::DhtPeers;
 use super::proto::lookup;
+use super::proto::mesh_clock::{self, MeshClock, WrongClock};
 use super::proto::node::{
     Command, CommandId, DhtQueryError, DhtQueryResult, DhtStoreStatus, GetRecordOk, Input,
     PutRecordOk, Quorum, RecordRole, Stats,
@@ -30,11 +32,12 @@ use super::proto::node::{
 use super::proto::records::RecordCondition;
 use super::proto::requests::RequestId;
 use super::proto::table::RoutingSnapshot;
+use super::proto::time::ClockReading;
 use super::provider::{self, DhtProviderRecord};
 use super::publications::Publications;
-use super::skew::SkewWatch;
+use super::skew::ClockWarning;
 use super::validation::{Oversized, Part, RecordPolicy, SignError, space};
-use super::wire::DhtRejectReason;
+use super::wire::{DhtRejectReason, SenderTime};
 use super::{metrics, record};
 use crate::registration::ProviderQuota;
 
@@ -49,6 +52,9 @@ const FULL: &str = "the queue of the DHT is full";
 
 /// Maximum time for which a node that stops hands over its entries.
 const LEAVE_MAX: Duration = Duration::from_secs(5);
+
+/// Function that returns the names of the members.
+type MemberNames = Box<dyn Fn() -> BTreeMap<NodeId, Arc<str>> + Send + Sync>;
 
 /// Handle to the DHT, and key space of its names as a name store. Clones share the DHT.
 ///
@@ -67,7 +73,11 @@ struct Shared {
     /// The node's key, and the wall clock by which it validates certificates.
     credentials: Credentials,
     rules: Arc<RecordPolicy>,
-    skew: SkewWatch,
+    /// Time by which the DHT judges records and providers. It outlives the incarnations of the actor.
+    clock: Mutex<MeshClock>,
+    /// Signal for the driver of the clock, which has a new time or a new deadline.
+    clock_changed: Notify,
+    names: OnceLock<MemberNames>,
     own: Contact,
     /// Address book that makes discovered providers callable.
     book: AddressBook,
@@ -125,15 +135,6 @@ impl Dht {
         permits.drain(..handled);
     }
 
-    pub(super) fn skew(&self) -> &SkewWatch {
-        &self.shared.skew
-    }
-
-    /// Returns the node's wall-clock time since the Unix epoch.
-    pub(super) fn since_epoch(&self) -> Duration {
-        self.shared.credentials.now()
-    }
-
     /// Reports a connection to a peer that can be dialled.
     pub(super) fn connected(&self, contact: Contact, incarnation: u64) {
         let is_new = self.shared.peers.lock().set_incarnation(contact.node, incarnation);
@@ -148,6 +149,7 @@ impl Dht {
     pub(super) fn opened(&self, node: NodeId, is_foreign: bool) {
         self.shared.peers.lock().opened(node, is_foreign);
         if is_foreign {
+            self.tell_clock(mesh_clock::Input::Gone(node));
             self.shared.actor.send(Input::Gone(node));
         }
     }
@@ -155,6 +157,9 @@ impl Dht {
     /// Reports that a connection has ended.
     pub(super) fn closed(&self, node: NodeId) {
         let is_connected = self.shared.peers.lock().closed(node);
+        if !is_connected {
+            self.tell_clock(mesh_clock::Input::Disconnected(node));
+        }
         self.shared.actor.send(Input::Lost { node, is_connected });
     }
 
@@ -216,6 +221,82 @@ impl Dht {
 
     fn next(&self) -> CommandId {
         CommandId(self.shared.next_command.fetch_add(1, Ordering::Relaxed))
+    }
+}
+
+/// Time of the DHT.
+impl Dht {
+    /// Returns the node's wall-clock time since the Unix epoch.
+    pub(super) fn wall_clock(&self) -> Duration {
+        self.shared.credentials.now()
+    }
+
+    /// Returns the time of the DHT, as its messages carry it.
+    pub(super) fn time(&self) -> SenderTime {
+        self.mesh_clock().time(self.wall_clock())
+    }
+
+    /// Returns the time of the DHT since the Unix epoch.
+    pub(super) fn since_epoch(&self) -> Duration {
+        self.time().since_epoch
+    }
+
+    /// Locks the clock, and gives it a reading of the wall clock. So no caller uses a correction from before a jump.
+    pub(super) fn mesh_clock(&self) -> MutexGuard<'_, MeshClock> {
+        let mut clock = self.shared.clock.lock();
+        clock.handle(TokioClock.now(), mesh_clock::Input::WallClock(self.wall_clock()));
+        clock
+    }
+
+    /// Passes an input to the clock, and wakes its driver if that has new work.
+    pub(super) fn tell_clock(&self, input: mesh_clock::Input) {
+        let mut clock = self.mesh_clock();
+        let state = |clock: &MeshClock| (clock.time(Duration::ZERO), clock.poll_timeout());
+        let before = state(&clock);
+        clock.handle(TokioClock.now(), input);
+        if state(&clock) != before {
+            self.shared.clock_changed.notify_one();
+        }
+    }
+
+    /// Waits until the driver of the clock has new work.
+    pub(super) async fn clock_changed(&self) {
+        self.shared.clock_changed.notified().await;
+    }
+
+    /// Returns the warnings about these clocks.
+    pub(super) fn describe_clocks(&self, clocks: &[WrongClock]) -> Vec<ClockWarning> {
+        if clocks.is_empty() {
+            return Vec::new();
+        }
+
+        let names = self.shared.names.get().map(|names| names()).unwrap_or_default();
+        let describe = |clock: &WrongClock| {
+            let name = clock.peer.and_then(|peer| names.get(&peer));
+            ClockWarning::new(*clock, name.map(AsRef::as_ref), self.shared.rules.limits.skew_max)
+        };
+        clocks.iter().map(describe).collect()
+    }
+
+    /// Replaces the result of a command by an error that names a clock, if that clock explains the result.
+    fn blame_clock(
+        &self,
+        result: Result<DhtQueryResult, DhtQueryError>,
+    ) -> Result<DhtQueryResult, Error> {
+        let has_found_nothing = match &result {
+            Ok(DhtQueryResult::Providers(found)) => found.providers.is_empty(),
+            Err(DhtQueryError::NoReplica { .. } | DhtQueryError::Unanswered { .. }) => true,
+            Ok(_) | Err(_) => false,
+        };
+
+        // While some members share this node's time, their responses show that nothing is there.
+        if has_found_nothing
+            && self.mesh_clock().is_isolated()
+            && let Some(warning) = self.clock_conflict()
+        {
+            return Err(Error::ClockSkew(warning.to_string()));
+        }
+        Ok(result?)
     }
 }
 
@@ -298,16 +379,16 @@ impl Dht {
         guard.is_answered = matches!(response, Ok(Ok(_)));
         drop(guard);
         match response {
-            Ok(Ok(response)) => Ok(response?),
+            Ok(Ok(response)) => self.blame_clock(response),
             Ok(Err(_ended)) => Err(Error::Restarting),
             Err(_elapsed) => Err(Error::TimedOut { within: timeout }),
         }
     }
 
-    /// Returns a warning for each node whose wall clock differs by more than records may.
+    /// Returns a warning for each node whose wall clock is off by more than `dht.skew_max`.
     #[must_use]
     pub fn clock_warnings(&self) -> Vec<String> {
-        self.shared.skew.warnings()
+        self.wrong_clocks().iter().map(ToString::to_string).collect()
     }
 
     /// Returns the nodes that are closest to a key.
@@ -385,6 +466,18 @@ pub trait DhtInternals {
     /// that has just started would else count only itself.
     fn wait_for_mesh(&self, knows_mesh: watch::Receiver<bool>);
 
+    /// Sets the source of the names by which warnings call the members.
+    fn set_member_names(
+        &self,
+        names: impl Fn() -> BTreeMap<NodeId, Arc<str>> + Send + Sync + 'static,
+    );
+
+    /// Returns a warning for each node whose wall clock is off by more than `dht.skew_max`, this node first.
+    fn wrong_clocks(&self) -> Vec<ClockWarning>;
+
+    /// Returns the warning about a peer whose records and providers this node misses, because their times differ.
+    fn clock_conflict(&self) -> Option<ClockWarning>;
+
     /// Returns the sender of inputs to the actor.
     fn actor(&self) -> &ActorSender<Input>;
 
@@ -423,11 +516,15 @@ impl DhtInternals for Dht {
         book: AddressBook,
         timeout: Duration,
     ) -> Self {
+        let at = ClockReading { now: TokioClock.now(), since_epoch: credentials.now() };
+        let salt = *credentials.keypair().derive_secret("macula witnesses of the clock");
         let shared = Arc::new(Shared {
             actor: ActorSender::default(),
             permits: Mutex::default(),
             credentials,
-            skew: SkewWatch::new(rules.limits.skew_max),
+            clock: Mutex::new(MeshClock::new(at, rules.limits.skew_max, rules.realm, salt)),
+            clock_changed: Notify::new(),
+            names: OnceLock::new(),
             rules: Arc::new(rules),
             own,
             book,
@@ -458,6 +555,25 @@ impl DhtInternals for Dht {
         drop(self.shared.knows_mesh.set(knows_mesh));
     }
 
+    fn set_member_names(
+        &self,
+        names: impl Fn() -> BTreeMap<NodeId, Arc<str>> + Send + Sync + 'static,
+    ) {
+        // A process has one membership.
+        drop(self.shared.names.set(Box::new(names)));
+    }
+
+    fn wrong_clocks(&self) -> Vec<ClockWarning> {
+        let clocks = self.mesh_clock().wrong_clocks();
+        self.describe_clocks(&clocks)
+    }
+
+    fn clock_conflict(&self) -> Option<ClockWarning> {
+        let clocks = self.mesh_clock().wrong_clocks();
+        let conflict = clocks.into_iter().find(|clock| !clock.is_corrected)?;
+        self.describe_clocks(&[conflict]).pop()
+    }
+
     fn actor(&self) -> &ActorSender<Input> {
         &self.shared.actor
     }
@@ -471,11 +587,15 @@ impl DhtInternals for Dht {
         contacts.retain(|contact| !peers.is_foreign(contact.node));
         contacts.iter().for_each(|contact| peers.remove_former(contact.node));
         drop(peers);
+
+        for contact in &contacts {
+            self.tell_clock(mesh_clock::Input::MemberAdded(contact.node));
+        }
         self.shared.actor.send(Input::MembersAdded(contacts));
     }
 
     fn gone(&self, node: NodeId) {
-        self.shared.skew.retain(&|other| other != node);
+        self.tell_clock(mesh_clock::Input::Gone(node));
         self.shared.actor.send(Input::Gone(node));
     }
 

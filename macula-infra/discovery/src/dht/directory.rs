@@ -9,9 +9,10 @@ use macula_core::network::{
 
 use super::client::{Dht, DhtEntryInternals as _, DhtInternals as _};
 use super::error::Error;
-use super::proto::node::{DhtQueryError, PutRecordOk};
+use super::proto::node::{DhtQueryError, DhtStoreStatus, PutRecordOk};
 use super::proto::records::RecordCondition;
 use super::provider::VerifiedProviderEntry;
+use super::wire::DhtRejectReason;
 
 /// Time to live of a value unless it is put again. This node republishes it until then.
 const VALUE_TTL: Duration = Duration::from_secs(24 * 3_600);
@@ -29,17 +30,30 @@ impl From<Error> for NameStoreError {
             Error::Failed(_)
             | Error::Restarting
             | Error::TimedOut { .. }
-            | Error::MembersUnknown(_) => Self::Unavailable(error.to_string()),
+            | Error::MembersUnknown(_)
+            | Error::ClockSkew(_) => Self::Unavailable(error.to_string()),
         }
     }
 }
 
 /// Checks that enough nodes have stored a record or provider.
-fn reached(stored: &PutRecordOk) -> Result<(), NameStoreError> {
+fn reached(dht: &Dht, stored: &PutRecordOk) -> Result<(), NameStoreError> {
     if stored.is_reached() {
         return Ok(());
     }
-    let why = stored.why_not().map_or_else(String::new, ToString::to_string);
+
+    let mut why = stored.why_not().map_or_else(String::new, ToString::to_string);
+    let is_of_time = matches!(
+        stored.why_not(),
+        Some(DhtStoreStatus::Refused(
+            DhtRejectReason::Expired
+                | DhtRejectReason::FromTheFuture
+                | DhtRejectReason::LivesTooLong
+        ))
+    );
+    if is_of_time && let Some(conflict) = dht.clock_conflict() {
+        why = format!("{why}, because {conflict}");
+    }
     Err(NameStoreError::NotReached { reached: stored.kept, wanted: stored.wanted, why })
 }
 
@@ -100,7 +114,7 @@ impl NameStore for Dht {
             let ttl = VALUE_TTL.min(self.rules().limits.record_ttl_max);
             let put = self.entry(self.space(), name).ttl(ttl).condition(condition).put(value);
             let (sequence, stored) = put.await?;
-            reached(&stored).map(|()| sequence)
+            reached(self, &stored).map(|()| sequence)
         })
     }
 
@@ -112,12 +126,15 @@ impl NameStore for Dht {
         Box::pin(async move {
             // Each renewal dials up to k nodes. A provider ends earlier if its node departs.
             let ttl = self.rules().limits.provider_ttl_max;
-            reached(&self.entry(self.space(), name).ttl(ttl).provide_without_quota(metadata).await?)
+            reached(
+                self,
+                &self.entry(self.space(), name).ttl(ttl).provide_without_quota(metadata).await?,
+            )
         })
     }
 
     fn withdraw<'a>(&'a self, name: &'a str) -> BoxedFuture<'a, Result<(), NameStoreError>> {
-        Box::pin(async move { reached(&self.entry(self.space(), name).withdraw().await?) })
+        Box::pin(async move { reached(self, &self.entry(self.space(), name).withdraw().await?) })
     }
 
     fn find<'a>(

@@ -39,6 +39,10 @@ pub enum Error {
     /// The node has not found its mesh in time. Nothing was put.
     #[error(transparent)]
     MembersUnknown(#[from] MembersUnknown),
+    /// The command has found nothing, because the time of each other member differs from this node's. The text names a
+    /// clock.
+    #[error("{0}")]
+    ClockSkew(String),
     /// The name or the key space is too long. No request was sent.
     #[error(transparent)]
     TooLong(Oversized),

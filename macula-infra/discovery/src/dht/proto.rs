@@ -8,6 +8,7 @@ pub mod density;
 pub mod diversity;
 pub mod limits;
 pub mod lookup;
+pub(super) mod mesh_clock;
 pub mod node;
 pub mod peer;
 pub mod providers;

@@ -20,6 +20,7 @@ use macula_infra_transport::overlay::is_overlay;
 use parking_lot::Mutex;
 
 use super::client::{Dht, DhtInternals as _};
+use super::proto::mesh_clock;
 use super::proto::node::Input;
 use super::proto::requests::{DhtOutboundFailure, RequestId};
 use super::wire::{self, BODY_LEN_MAX, DhtReply, Request};
@@ -32,6 +33,9 @@ pub(super) const REQUEST: MessageKind = MessageKind(FIRST_KIND);
 
 /// Results of a request, with its correlation id.
 pub(super) const REPLY: MessageKind = MessageKind(FIRST_KIND + 1);
+
+/// Bit in the id of a request that polls a clock, and of its reply. The ids of other requests count up from 0.
+pub(super) const POLL_FLAG: u64 = 1 << 63;
 
 /// Interval at which the wall clock of each peer is compared with this node's.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
@@ -80,7 +84,7 @@ impl ProtocolHandler for DhtService {
 
     fn retain_nodes(&self, is_known: &dyn Fn(NodeId) -> bool) {
         let stats = self.dht.stats();
-        self.dht.skew().retain(is_known);
+        self.dht.mesh_clock().retain(is_known);
         self.dht.publications().lock().remove_expired(self.dht.since_epoch());
         remembered("dht_peers", self.dht.peers().lock().retain(is_known));
         remembered("dht_rates", stats.rated_peers);
@@ -118,21 +122,21 @@ impl DhtConnection {
         Contact::new(node, addresses).without_relayed()
     }
 
-    /// Compares the peer's wall clock with this node's, unless that was done lately.
-    fn compare_clocks(&self, peer: NodeId, body: &[u8]) {
+    /// Compares the peer's time with this node's, if the frame belongs to a poll or the last comparison is old.
+    fn compare_clocks(&self, node: NodeId, frame: &Frame, body: &[u8]) {
         let now = TokioClock.now();
+        let is_of_poll = frame.id & POLL_FLAG != 0;
         let mut compared_at = self.compared_at.lock();
-        if compared_at.is_some_and(|at| now.saturating_duration_since(at) < COMPARE_INTERVAL) {
+        let is_recent = compared_at.is_some_and(|at| now < at + COMPARE_INTERVAL);
+        if is_recent && !is_of_poll {
             return;
         }
 
-        if let Some(theirs) = wire::sent_at(body) {
-            *compared_at = Some(now);
-            let warning = self.dht.skew().compare(now, peer, theirs, self.dht.since_epoch());
-            if let Some(warning) = warning {
-                tracing::warn!("{warning}");
-            }
-        }
+        let Some(time) = wire::sender_time(body) else { return };
+        *compared_at = Some(now);
+        let is_vote = is_of_poll && frame.kind == REPLY;
+        let poll = if is_vote { u32::try_from(frame.id & !POLL_FLAG).ok() } else { None };
+        self.dht.tell_clock(mesh_clock::Input::PeerTime { node, time, poll });
     }
 
     /// Passes a request or a reply to the actor, if there is memory for it. A dropped one counts as lost: the
@@ -150,7 +154,10 @@ impl DhtConnection {
 
         let Frame { kind, id, .. } = *frame;
         if !self.is_foreign {
-            self.compare_clocks(link.node(), body);
+            self.compare_clocks(link.node(), frame, body);
+        }
+        if kind == REPLY && id & POLL_FLAG != 0 {
+            return;
         }
 
         let input = if kind == REQUEST {

@@ -37,7 +37,7 @@ pub const PROVIDERS_MAX: usize = 256;
 pub const BODY_LEN_MAX: usize = SIGNED_LEN_MAX;
 
 /// Maximum size of a body besides its operations or results, in bytes.
-const ENVELOPE_LEN_MAX: usize = 32;
+const ENVELOPE_LEN_MAX: usize = 64;
 
 /// Limits of decoding.
 const LIMITS: Limits = Limits { frame_len_max: BODY_LEN_MAX, depth_max: 16, count_max: 65_536 };
@@ -56,28 +56,48 @@ pub struct DhtReply {
     pub results: Vec<OpResult>,
 }
 
-/// Request with the wall-clock time of its sender. Older nodes ignore that field.
+/// Time of the sender of a request or reply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SenderTime {
+    /// Time by which the sender judges records and providers, since the Unix epoch.
+    pub(crate) since_epoch: Duration,
+    /// Lead of that time over the sender's wall clock, in milliseconds.
+    pub(crate) correction_ms: i64,
+}
+
+/// Request with the time of its sender. Older nodes ignore those fields.
 #[derive(Serialize)]
 struct DatedRequest<'a> {
     ops: &'a [KademliaRpc],
     time_ms: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    correction_ms: i64,
 }
 
-/// Reply with the wall-clock time of its sender.
+/// Reply with the time of its sender.
 #[derive(Serialize)]
 struct DatedReply<'a> {
     results: &'a [OpResult],
     time_ms: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    correction_ms: i64,
 }
 
-/// Returns the wall-clock time of a body's sender, if the body includes it.
-pub(super) fn sent_at(body: &[u8]) -> Option<Duration> {
+const fn is_zero(number: &i64) -> bool {
+    *number == 0
+}
+
+/// Returns the time of a body's sender, if the body includes it.
+pub(super) fn sender_time(body: &[u8]) -> Option<SenderTime> {
     #[derive(Deserialize)]
     struct Dated {
         #[serde(default)]
         time_ms: Option<u64>,
+        #[serde(default)]
+        correction_ms: i64,
     }
-    from_body::<Dated>(body, &LIMITS).ok()?.time_ms.map(Duration::from_millis)
+    let Dated { time_ms, correction_ms } = from_body(body, &LIMITS).ok()?;
+    Some(SenderTime { since_epoch: Duration::from_millis(time_ms?), correction_ms })
 }
 
 /// Reason why a body is not a valid request or reply.
@@ -109,9 +129,10 @@ impl Request {
         to_body(self, BODY_LEN_MAX)
     }
 
-    /// Encodes the request with the sender's wall-clock time.
-    pub(super) fn encode_at(&self, since_epoch: Duration) -> Result<Bytes, EncodeError> {
-        let request = DatedRequest { ops: &self.ops, time_ms: millis(since_epoch) };
+    /// Encodes the request with the sender's time.
+    pub(super) fn encode_at(&self, time: SenderTime) -> Result<Bytes, EncodeError> {
+        let SenderTime { since_epoch, correction_ms } = time;
+        let request = DatedRequest { ops: &self.ops, time_ms: millis(since_epoch), correction_ms };
         to_body(&request, BODY_LEN_MAX)
     }
 
@@ -156,9 +177,11 @@ impl DhtReply {
         to_body(self, BODY_LEN_MAX)
     }
 
-    /// Encodes the reply with the sender's wall-clock time.
-    pub(super) fn encode_at(&self, since_epoch: Duration) -> Result<Bytes, EncodeError> {
-        let reply = DatedReply { results: &self.results, time_ms: millis(since_epoch) };
+    /// Encodes the reply with the sender's time.
+    pub(super) fn encode_at(&self, time: SenderTime) -> Result<Bytes, EncodeError> {
+        let SenderTime { since_epoch, correction_ms } = time;
+        let reply =
+            DatedReply { results: &self.results, time_ms: millis(since_epoch), correction_ms };
         to_body(&reply, BODY_LEN_MAX)
     }
 

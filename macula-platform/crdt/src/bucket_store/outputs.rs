@@ -157,12 +157,14 @@ impl ReplicaOutputs {
 
         let peer =
             self.reachable.lock().get(&node).map_or_else(|| node.to_string(), |id| id.short());
-        let clock = if is_own { "this node's clock" } else { "the clock of a member" };
+        // Two clocks do not show which of them is wrong.
+        let side = if is_own { "behind" } else { "ahead of" };
+        let seconds = ahead_ms / 1_000;
         tracing::warn!(
             peer,
             ahead_ms,
             skew_ms_max,
-            "{clock} is ahead by more than `crdt.bucket.skew_max`: writes of that node win over concurrent writes of others; set the clock, for instance with NTP"
+            "the clock of node {peer} is {seconds} s {side} this node's, which exceeds `crdt.bucket.skew_max`: the later clock wins among concurrent writes; set the clock that is wrong, for example with NTP"
         );
     }
 }

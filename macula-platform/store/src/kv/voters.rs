@@ -51,6 +51,9 @@ pub(super) enum NoVoter {
     /// The directory has no voter.
     #[error("no voter is known: start the voters, and check `mesh.seeds` of this node")]
     Unknown,
+    /// The directory does not answer, and no voter is known from an earlier search.
+    #[error("no voter is known, because the search for voters failed: {0}")]
+    SearchFailed(String),
     /// The directory does not answer.
     #[error("the search for voters failed: {0}")]
     NotFound(String),

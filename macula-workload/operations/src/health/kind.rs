@@ -125,8 +125,8 @@ kinds! {
         DiskLow = "disk_low", "disk", "free space, or enlarge the volume";
         /// The process has nearly as many open files as it may.
         OpenFilesLimit = "open_files_limit", "node", "raise the limit: `ulimit -n 65536`, or LimitNOFILE=65536 in the systemd unit";
-        /// The clocks of this node and of others differ too much.
-        ClockSkew = "clock_skew", "dht", "run an NTP client on every node";
+        /// The clock of this node, or of a peer, is off by more than `dht.skew_max`.
+        ClockSkew = "clock_skew", "dht", "set the clock that is wrong, for example with NTP";
         /// The node has seeds, but no other member.
         NoPeers = "no_peers", "membership", "check that the seeds run, and are reachable over UDP";
         /// Too few voters respond for the key-value store to work.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_infra::access::AuthorizerInternals as _;
+use macula_infra::dht::DhtInternals as _;
 use macula_infra::mesh::MeshInternals as _;
 use macula_infra::pubsub::DropReason;
 use macula_infra::relay;
@@ -134,8 +135,10 @@ pub(super) async fn watch(check: HealthCheck, limits: NodeLimits) {
             NodeFinding::degraded("crdt", format!("durable buckets are not available: {error}"), remedy)
         }));
         findings.extend(unreachable(&check));
-        let clocks = check.mesh.dht().clock_warnings().into_iter();
-        findings.extend(clocks.map(|warning| NodeFinding::new(Kind::ClockSkew, warning)));
+        findings.extend(check.mesh.dht().wrong_clocks().into_iter().map(|clock| NodeFinding {
+            remedy: clock.remedy,
+            ..NodeFinding::new(Kind::ClockSkew, clock.reason)
+        }));
         findings.extend(check.consensus.voter.iter().flat_map(store::near_limits));
 
         check.reported.set("limits", findings);

@@ -14,7 +14,7 @@ use super::limits::{self, NodeLimits};
 use super::store;
 
 /// Kinds that are part of each start and stop, or that their subsystem logs itself.
-const NOT_LOGGED: [FindingKind; 8] = [
+const NOT_LOGGED: [FindingKind; 9] = [
     FindingKind::Starting,
     FindingKind::Draining,
     FindingKind::CertificateExpiring,
@@ -23,6 +23,7 @@ const NOT_LOGGED: [FindingKind; 8] = [
     FindingKind::SubsystemDegraded,
     FindingKind::WorkloadFailing,
     FindingKind::AdminEndpointDown,
+    FindingKind::ClockSkew,
 ];
 
 /// Starts the tasks. The node polls the voters only if `sync_interval`, that of its membership, is given.

@@ -232,6 +232,12 @@ impl VoterDirectory {
         // All known voters were asked, or none is known.
         let mut voters = match tokio::time::timeout(timeout, Box::pin(self.find())).await {
             Ok(Ok(voters)) => voters,
+            // The reason of the directory is all that the user has to act on, such as a wrong clock.
+            Ok(Err(NoVoter::NotFound(reason)))
+                if local.is_none() && self.known.lock().voters.is_empty() =>
+            {
+                return Err(NoVoter::SearchFailed(reason));
+            }
             // The known voters may be reachable again.
             Ok(Err(NoVoter::NotFound(_))) | Err(_) => self.known.lock().voters.clone(),
             Ok(Err(none)) => return Err(none),

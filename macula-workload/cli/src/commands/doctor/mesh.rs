@@ -158,7 +158,11 @@ pub(super) fn nat(context: &CheckContext) -> Vec<Finding> {
 /// Checks that the clocks of the mesh agree.
 pub(super) fn clock(context: &CheckContext) -> Vec<Finding> {
     let clocks = context.status.iter().flat_map(|status| &status.clocks);
-    clocks.map(|warning| Finding::error(warning, "run an NTP client on every node")).collect()
+    clocks
+        .map(|warning| {
+            Finding::error(warning, "run an NTP client on the node whose clock is wrong")
+        })
+        .collect()
 }
 
 /// Checks that all voters of the key-value store respond.

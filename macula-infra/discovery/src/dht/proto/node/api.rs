@@ -373,6 +373,14 @@ pub enum DhtQueryError {
     /// No other node is known.
     #[error("no other node of this realm is known: start another node, or check `mesh.seeds`")]
     Alone,
+    /// The mesh has other members, but none of them is in the routing table.
+    #[error(
+        "this node has no such entry, and can ask none of the {members} other members: only nodes that accept direct connections store entries"
+    )]
+    NoReplica {
+        /// Number of other members.
+        members: usize,
+    },
     /// None of the queried nodes responded.
     #[error("none of the {asked} queried nodes responded")]
     Unanswered {

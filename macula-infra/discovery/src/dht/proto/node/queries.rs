@@ -351,7 +351,7 @@ impl Kademlia {
             DhtQueryKind::Value(ref tally, _) => self.report_value(now, &query, tally, &outcome),
             DhtQueryKind::Providers { command, max, found } => {
                 let overload = query.is_overloaded.then_some(OVERLOADED);
-                let silence = no_response_error(&outcome);
+                let silence = self.no_response_error(&outcome);
                 let is_unanswered = matches!(silence, Some(DhtQueryError::Unanswered { .. }));
                 let has_queried_all = has_queried_all && overload.is_none() && !is_unanswered;
                 let found = found.take(max, has_queried_all, |node| self.is_preferred(node));
@@ -404,7 +404,7 @@ impl Kademlia {
 
         let Some(record) = got.record.clone() else {
             let overload = query.is_overloaded.then_some(OVERLOADED);
-            let silence = if got.answered == 0 { no_response_error(outcome) } else { None };
+            let silence = if got.answered == 0 { self.no_response_error(outcome) } else { None };
             let failure = silence.or(overload);
             return self.complete_get(now, key, command, &failure.map_or(Ok(got), Err));
         };
@@ -450,13 +450,14 @@ impl Kademlia {
     pub(super) fn fail(&mut self, id: CommandId, failure: DhtQueryError) {
         self.emit(Output::Done { id, result: Err(failure) });
     }
-}
 
-/// Returns the reason why no node responded, if none did.
-pub(super) const fn no_response_error(outcome: &DhtLookupOutcome) -> Option<DhtQueryError> {
-    match (outcome.asked, outcome.closest.is_empty()) {
-        (0, _) => Some(DhtQueryError::Alone),
-        (asked, true) => Some(DhtQueryError::Unanswered { asked }),
-        (_, false) => None,
+    /// Returns the reason why no node responded, if none did.
+    pub(super) fn no_response_error(&self, outcome: &DhtLookupOutcome) -> Option<DhtQueryError> {
+        match (outcome.asked, outcome.closest.is_empty()) {
+            (0, _) if self.members.is_empty() => Some(DhtQueryError::Alone),
+            (0, _) => Some(DhtQueryError::NoReplica { members: self.members.len() }),
+            (asked, true) => Some(DhtQueryError::Unanswered { asked }),
+            (_, false) => None,
+        }
     }
 }

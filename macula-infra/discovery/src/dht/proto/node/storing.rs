@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use macula_core::identity::NodeId;
 
 use super::handoff::LEAVING;
-use super::queries::{OVERLOADED, no_response_error};
+use super::queries::OVERLOADED;
 use super::query::{DhtQuery, DhtQueryId, DhtQueryKind, DhtStoreItem, DhtStoreQuery};
 use super::{
     DhtMode, DhtQueryError, DhtQueryResult, DhtStoreStatus, Kademlia, MAINTENANCE_TIMEOUT, Purpose,
@@ -58,7 +58,7 @@ impl Kademlia {
 
         // A node that gets no response to its queries stores nothing for the mesh.
         let is_alone = peers.iter().all(|peer| peer.node() == self.own.node());
-        let failure = no_response_error(outcome);
+        let failure = self.no_response_error(outcome);
         let is_unanswered = matches!(failure, Some(DhtQueryError::Unanswered { .. }));
         if peers.is_empty() || (is_alone && is_unanswered) {
             return self.end_store(now, id, failure);

@@ -3,6 +3,7 @@
 use macula_core::machine::Machine as _;
 use macula_core::settings::{ms, secs};
 use macula_core::sim::Address;
+use macula_infra_transport::contact::Contact;
 
 use super::super::harness::{address_of, contact, key};
 use super::super::queries::OVERLOADED;
@@ -113,6 +114,17 @@ fn search_reports_no_absence_if_node_is_alone_or_a_peer_is_busy() {
         node.reply(PEER, BUSY);
         node.reply(OTHER, empty);
         assert_eq!(node.answers, [Err(OVERLOADED)]);
+    }
+}
+
+#[test]
+fn search_among_members_without_addresses_does_not_report_that_the_node_is_alone() {
+    for command in [get(true), find(1)] {
+        let mut node = ScriptedNode::among(0, |_| {});
+        let members = [PEER, OTHER].map(|member| Contact::new(contact(member).node, []));
+        node.input(Input::MembersAdded(members.into()));
+        node.command(command);
+        assert_eq!(node.answers, [Err(DhtQueryError::NoReplica { members: 2 })]);
     }
 }
 

@@ -478,6 +478,9 @@ pub trait DhtInternals {
     /// Returns the warning about a peer whose records and providers this node misses, because their times differ.
     fn clock_conflict(&self) -> Option<ClockWarning>;
 
+    /// Describes the result of a write at one node. A refusal that a wrong clock explains names that clock.
+    fn describe_status(&self, status: &DhtStoreStatus) -> String;
+
     /// Returns the sender of inputs to the actor.
     fn actor(&self) -> &ActorSender<Input>;
 
@@ -572,6 +575,16 @@ impl DhtInternals for Dht {
         let clocks = self.mesh_clock().wrong_clocks();
         let conflict = clocks.into_iter().find(|clock| !clock.is_corrected)?;
         self.describe_clocks(&[conflict]).pop()
+    }
+
+    fn describe_status(&self, status: &DhtStoreStatus) -> String {
+        use DhtRejectReason::{Expired, FromTheFuture, LivesTooLong};
+        let is_of_time =
+            matches!(status, DhtStoreStatus::Refused(Expired | FromTheFuture | LivesTooLong));
+        if is_of_time && let Some(conflict) = self.clock_conflict() {
+            return format!("{status}, and {conflict}");
+        }
+        status.to_string()
     }
 
     fn actor(&self) -> &ActorSender<Input> {

@@ -9,10 +9,9 @@ use macula_core::network::{
 
 use super::client::{Dht, DhtEntryInternals as _, DhtInternals as _};
 use super::error::Error;
-use super::proto::node::{DhtQueryError, DhtStoreStatus, PutRecordOk};
+use super::proto::node::{DhtQueryError, PutRecordOk};
 use super::proto::records::RecordCondition;
 use super::provider::VerifiedProviderEntry;
-use super::wire::DhtRejectReason;
 
 /// Time to live of a value unless it is put again. This node republishes it until then.
 const VALUE_TTL: Duration = Duration::from_secs(24 * 3_600);
@@ -42,18 +41,7 @@ fn reached(dht: &Dht, stored: &PutRecordOk) -> Result<(), NameStoreError> {
         return Ok(());
     }
 
-    let mut why = stored.why_not().map_or_else(String::new, ToString::to_string);
-    let is_of_time = matches!(
-        stored.why_not(),
-        Some(DhtStoreStatus::Refused(
-            DhtRejectReason::Expired
-                | DhtRejectReason::FromTheFuture
-                | DhtRejectReason::LivesTooLong
-        ))
-    );
-    if is_of_time && let Some(conflict) = dht.clock_conflict() {
-        why = format!("{why}, because {conflict}");
-    }
+    let why = stored.why_not().map_or_else(String::new, |status| dht.describe_status(status));
     Err(NameStoreError::NotReached { reached: stored.kept, wanted: stored.wanted, why })
 }
 

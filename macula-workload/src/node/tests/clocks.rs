@@ -68,6 +68,9 @@ fn errors_name_the_clock_if_no_majority_decides() -> Result<(), Failure> {
         }
         let error = mesh.node(1).kv().get("key").await.unwrap_err();
         assert_contains(error, "is 7200 s ahead of this node's");
+
+        let announced = mesh.node(1).mesh().directory().announce("name", "".into()).await;
+        assert_contains(announced.unwrap_err(), "expired, and the clock of node node0");
         Ok(())
     })
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use macula_infra::dht::DhtInternals as _;
 use macula_infra::dht::proto::node::Quorum;
 use macula_infra::dht::proto::records::RecordCondition;
 use macula_infra::mesh::Mesh;
@@ -144,7 +145,7 @@ impl Handler for DhtPut {
 
         let nodes = stored.nodes.iter().map(|(node, status)| DhtStoreOutcome {
             node: node.to_string(),
-            outcome: status.to_string(),
+            outcome: call.node.mesh.dht().describe_status(status),
         });
         Ok(DhtPutResult {
             sequence,

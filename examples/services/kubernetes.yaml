@@ -1,12 +1,18 @@
-# Three voters, which form their cluster by themselves. A pod that loses its volume gets its data from the others.
+# Three voters, which form their cluster by themselves, and workers, which enrol. A voter's pod that loses its volume gets its
+# data from the others.
 #
-# Create the identities once, with two for later growth. The realm's key stays in the folder `realm`:
+# Create the identities of the voters once, with two for later growth. Each is an issuer: it renews its own certificate, and
+# enrols workers. The realm's key stays in the folder `realm`:
 #     macula init macula-0 --authority realm --role voter --listen 127.0.0.1:0
 #     for n in 1 2 3 4; do macula init macula-$n --join macula-0 --authority realm --role voter; done
+#     for n in 0 1 2 3 4; do macula identity delegate --dir macula-$n --authority realm --role worker; done
 #     for n in 0 1 2 3 4; do kubectl create secret generic macula-$n --from-file=macula-$n; done
+# Once the voters are ready, invite the workers. Each new pod uses the token once, and has a key and a name of its own:
+#     kubectl exec macula-0 -- macula identity invite worker --role worker --count 100000 --valid-for 1year --address macula:7400 >token
+#     kubectl create secret generic macula-workers --from-file=token
 # Update the image, or anything else of the pods. Without the script, the running pods stay as they are:
 #     kubectl apply -f kubernetes.yaml && ./update-pods
-# Renew a certificate. The pod takes it without a restart:
+# Give a voter another certificate, for example with a further role. The pod takes it without a restart:
 #     macula identity rotate --dir macula-0 --authority realm
 #     kubectl create secret generic macula-0 --from-file=macula-0 --dry-run=client -o yaml | kubectl apply -f -
 # Scale up. More than five pods need further Secrets below, and more than half of them as expected voters:
@@ -117,7 +123,8 @@ spec:
           livenessProbe: { httpGet: { path: /healthz, port: metrics }, periodSeconds: 10, timeoutSeconds: 5 }
           readinessProbe: { httpGet: { path: /readyz, port: metrics }, periodSeconds: 2, timeoutSeconds: 2 }
           volumeMounts: [{ name: data, mountPath: /data }]
-        # Copies renewed certificates and revocation lists, which the node then loads by itself.
+        # Copies the certificates that change in the Secret, which the node then loads by itself. The comparison is with
+        # the last copy, since the node also renews its certificate itself.
         - name: certificates
           image: busybox:1.38
           command:
@@ -128,7 +135,8 @@ spec:
               while :; do
                 for new in /secrets/$(hostname)/*.pem; do
                   old=/data/${new##*/}
-                  cmp -s "$new" "$old" || { install -m 600 "$new" "$old.new" && mv "$old.new" "$old"; }
+                  cmp -s "$new" "$old.copied" && continue
+                  install -m 600 "$new" "$old.new" && mv "$old.new" "$old" && install -m 600 "$new" "$old.copied"
                 done
                 sleep 5 & wait
               done
@@ -147,3 +155,55 @@ spec:
         accessModes: [ReadWriteOnce]
         # A store of 1 GiB, its log, and two snapshots.
         resources: { requests: { storage: 8Gi } }
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: { name: macula-workers }
+spec:
+  replicas: 2
+  selector: { matchLabels: { app: macula-worker } }
+  template:
+    metadata:
+      labels: { app: macula-worker }
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "9464"
+        prometheus.io/path: /metrics
+    spec:
+      terminationGracePeriodSeconds: 60
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        runAsGroup: 65532
+        fsGroup: 65532
+        seccompProfile: { type: RuntimeDefault }
+      containers:
+        - name: macula
+          # Put the image of your own program here: `Node::open` reads the same variables.
+          image: macula:0.5.0
+          args: [run, /data/node]
+          env:
+            - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: MACULA_HOME, value: /data/node }
+            # The token has the seed, the roles and the realm, so the pod needs nothing else.
+            - { name: MACULA_ENROL_TOKEN, valueFrom: { secretKeyRef: { name: macula-workers, key: token } } }
+            - { name: MACULA_TRANSPORT__LISTEN, value: "$(POD_IP):7400" }
+            - { name: MACULA_ADMIN__LISTEN, value: "$(POD_IP):9464" }
+            - { name: MACULA_ADMIN__PUBLIC_METRICS, value: "true" }
+          ports:
+            - { name: mesh, containerPort: 7400, protocol: UDP }
+            - { name: metrics, containerPort: 9464 }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          resources: { requests: { cpu: 100m, memory: 128Mi } }
+          # The node tries to enrol for a minute before it answers.
+          startupProbe: { httpGet: { path: /healthz, port: metrics }, periodSeconds: 2, failureThreshold: 60 }
+          livenessProbe: { httpGet: { path: /healthz, port: metrics }, periodSeconds: 10, timeoutSeconds: 5 }
+          readinessProbe: { httpGet: { path: /readyz, port: metrics }, periodSeconds: 2, timeoutSeconds: 2 }
+          volumeMounts: [{ name: data, mountPath: /data }]
+      volumes:
+        - { name: data, emptyDir: {} }

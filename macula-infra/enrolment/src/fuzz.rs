@@ -17,6 +17,7 @@ use macula_core::machine::Machine as _;
 use macula_core::wire::{Limits, encode, from_body};
 use macula_infra_peers::link::ConnId;
 use macula_infra_transport::tls::{HeldList, ListId, SignedList};
+use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::applicant::verify_enrolment;
@@ -26,6 +27,9 @@ use crate::token::{EnrolmentToken, PROOF_CONTEXT, with_checksum};
 use crate::wire::{
     IssuedChain, IssuerRequest, IssuerResponse, IssuerResult, ListMessage, ListVersion, to_wire,
 };
+
+/// Inputs of a target, by the names of their files.
+pub type Corpus = BTreeMap<&'static str, Vec<u8>>;
 
 const VALID: Validity =
     Validity { not_before: Duration::from_secs(1), not_after: Duration::from_secs(4_000_000_000) };
@@ -154,13 +158,14 @@ fn list_version() -> ListVersion {
 
 /// Returns valid inputs of [`token`].
 #[must_use]
-pub fn token_corpus() -> Vec<Vec<u8>> {
-    vec![REALM.token.expose().as_bytes().to_vec(), REALM.token.content().to_vec()]
+pub fn token_corpus() -> Corpus {
+    let text = REALM.token.expose().as_bytes().to_vec();
+    [("text.bin", text), ("content.bin", REALM.token.content().to_vec())].into()
 }
 
 /// Returns valid inputs of [`request`].
 #[must_use]
-pub fn request_corpus() -> Vec<Vec<u8>> {
+pub fn request_corpus() -> Corpus {
     let FuzzRealm { authority, issuer, node, token } = &*REALM;
     let subject = NodeSubject {
         node: node.node_id(),
@@ -174,19 +179,21 @@ pub fn request_corpus() -> Vec<Vec<u8>> {
     let authorities = to_wire(&[authority.certificate().der()]);
     let issued = IssuedChain { chain: chain.clone(), authorities, issuer_clock: 1_000 };
     let expired = crate::Error::TokenExpired { expired_at: 1, issuer_clock: 2 };
-    let messages = [
-        encode(&IssuerRequest::Enrol { proof: token.prove(request.clone()) }),
-        encode(&IssuerRequest::Renew { request: request.clone().into(), chain }),
-        encode(&IssuerResult::Ok(IssuerResponse::Issued(issued))),
-        encode(&IssuerResult::Err(expired)),
-    ];
-    let bare = [request, leaf.der().to_vec(), issuer.certificate().der().to_vec()];
-    messages.into_iter().map(|message| message.unwrap().to_vec()).chain(bare).collect()
+    [
+        ("enrol.bin", bytes(&IssuerRequest::Enrol { proof: token.prove(request.clone()) })),
+        ("renew.bin", bytes(&IssuerRequest::Renew { request: request.clone().into(), chain })),
+        ("issued.bin", bytes(&IssuerResult::Ok(IssuerResponse::Issued(issued)))),
+        ("refused.bin", bytes(&IssuerResult::Err(expired))),
+        ("request.bin", request),
+        ("leaf.bin", leaf.der().to_vec()),
+        ("issuer.bin", issuer.certificate().der().to_vec()),
+    ]
+    .into()
 }
 
 /// Returns valid inputs of [`lists`].
 #[must_use]
-pub fn lists_corpus() -> Vec<Vec<u8>> {
+pub fn lists_corpus() -> Corpus {
     let entries = [Revocation {
         serial: NodeSerial::of(REALM.node.node_id()).to_serial(),
         at: VALID.not_before,
@@ -196,16 +203,21 @@ pub fn lists_corpus() -> Vec<Vec<u8>> {
     let issuer = Some(REALM.issuer.certificate().der().to_vec().into());
 
     let list = list_version();
-    let messages = [
-        encode(&SignedList { issuer, der: of_issuer.clone().into() }),
-        encode(&SignedList { issuer: None, der: of_realm.into() }),
-        encode(&ListMessage::Offer {
-            serial: 1,
-            lists: BTreeMap::from([(list.id, 2)]),
-            wants_offer: true,
-        }),
-        encode(&ListMessage::Fetch { list, offset: 4 }),
-        encode(&ListMessage::Part { list, offset: 0, bytes: vec![7; 4].into(), is_last: true }),
-    ];
-    messages.into_iter().map(|message| message.unwrap().to_vec()).chain([of_issuer]).collect()
+    let lists = BTreeMap::from([(list.id, 2)]);
+    [
+        ("of_issuer.bin", bytes(&SignedList { issuer, der: of_issuer.clone().into() })),
+        ("of_realm.bin", bytes(&SignedList { issuer: None, der: of_realm.into() })),
+        ("der.bin", of_issuer),
+        ("offer.bin", bytes(&ListMessage::Offer { serial: 1, lists, wants_offer: true })),
+        ("fetch.bin", bytes(&ListMessage::Fetch { list, offset: 4 })),
+        (
+            "part.bin",
+            bytes(&ListMessage::Part { list, offset: 0, bytes: vec![7; 4].into(), is_last: true }),
+        ),
+    ]
+    .into()
+}
+
+fn bytes(message: &impl Serialize) -> Vec<u8> {
+    encode(message).unwrap().to_vec()
 }

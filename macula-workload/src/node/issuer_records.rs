@@ -5,7 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use macula_core::network::BoxedFuture;
 use macula_infra::enrolment::{Error, RecordChange, RecordPage, RecordStore, StoredRecord};
-use macula_platform::kv::{self, Compare, Consistency, KeyValue, Kv, Txn, TxnCondition, TxnOp};
+use macula_platform::kv::Kv;
+
+use crate::kv::{self, Compare, Consistency, KeyValue, Txn, TxnCondition, TxnOp};
 
 /// Time limit of one request, within the time that a node gives an issuer.
 const TIMEOUT: Duration = Duration::from_secs(3);

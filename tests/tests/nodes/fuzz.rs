@@ -360,7 +360,11 @@ fn corpus_matches_its_generator() {
         ("certificate", certificate_files()),
         ("nat", nat_files()),
         ("gateway", gateway_files()),
+        ("enrolment_token", enrolment::fuzz::token_corpus()),
+        ("enrolment_request", enrolment::fuzz::request_corpus()),
+        ("revocation_lists", enrolment::fuzz::lists_corpus()),
     ];
+    let with_certificates = ["certificate", "enrolment_request", "revocation_lists"];
     for (target, files) in made {
         if std::env::var_os(WRITE_VARIABLE).is_some() {
             std::fs::create_dir_all(folder(target)).unwrap();
@@ -371,7 +375,7 @@ fn corpus_matches_its_generator() {
         let kept = corpus(target);
         let names: Vec<&str> = kept.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names, files.keys().copied().collect::<Vec<_>>(), "{target}");
-        for (name, bytes) in kept.iter().filter(|_| target != "certificate") {
+        for (name, bytes) in kept.iter().filter(|_| !with_certificates.contains(&target)) {
             assert_eq!(bytes, &files[name.as_str()], "{target}/{name} is old: {WRITE_VARIABLE}=1");
         }
     }

@@ -172,6 +172,24 @@ fn manifest_loses_no_write_in_restarts_lost_volumes_scaling_and_renewal() {
     });
 }
 
+#[needs(slow_tier)]
+#[test]
+fn manifest_enrols_workers_while_a_voter_is_down() {
+    let cluster = OperatedCluster::new("kubernetes-workers");
+    let pods = &cluster.pods;
+    cluster.while_writing(|| cluster.start_in_order([0, 1, 2]));
+    pods.run_comment("identity invite", "");
+    pods.kill(0);
+
+    [5, 6].into_iter().for_each(|pod| pods.start_worker(pod));
+    cluster.until("two workers are members", || {
+        let listing = cluster.ask(1, json!({ "command": "identity_list" })).unwrap_or_default();
+        let is_worker =
+            |node: &&Value| node["roles"] == json!(["worker"]) && node["member"] == true;
+        items(&listing["nodes"]).iter().filter(is_worker).count() == 2
+    });
+}
+
 /// The rules are those of the Pod Security Standard `restricted`.
 #[test]
 fn manifest_is_restricted_and_spreads_its_pods() {

@@ -30,6 +30,7 @@ mod doctor;
 mod drain;
 mod election;
 mod endpoint;
+mod enrolment;
 mod entity;
 mod environment;
 mod files;

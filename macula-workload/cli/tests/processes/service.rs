@@ -11,7 +11,7 @@ use serde_json::json;
 use test_needs::needs;
 
 use super::endpoint::Endpoint;
-use super::{Folders, Running, WAIT_TIMEOUT, lines_of, macula};
+use super::{Folders, Running, WAIT_TIMEOUT, lines_of, macula, text};
 
 /// Variable with the folder of a node. With it, a test is the program of that node.
 const PROGRAM: &str = "MACULA_TEST_PROGRAM";
@@ -79,6 +79,22 @@ fn systemd_unit_installs_starts_reports_reloads_and_stops_a_node() {
     let node = Running::run(start, String::new());
     systemd.until("READY=1\nSTATUS=ready");
     systemd.until("WATCHDOG=1");
+
+    let invite = "sudo -u macula /usr/local/bin/macula identity ";
+    let invited = macula(&["identity"]).args(words(invite)).output().unwrap();
+    assert!(invited.status.success(), "{invited:?}");
+    assert_eq!(words("MACULA_ENROL_TOKEN="), ["macula1-..."]);
+    let further_words = words("ExecStart=/usr/local/bin/macula ")
+        .join(" ")
+        .replace(&folders.at("var"), &folders.at("further"));
+    let mut further = macula(&further_words.split(' ').collect::<Vec<_>>());
+    further.env("MACULA_ENROL_TOKEN", text(&invited.stdout).trim());
+    assert_eq!(words("EnvironmentFile="), ["-/etc/macula/enrol"]);
+    let further_systemd = Systemd::new("unit-further");
+    further_systemd.manage(&mut further);
+    let further = Running::run(further, String::new());
+    further_systemd.until("READY=1\nSTATUS=ready");
+    further.stop();
 
     let endpoint = Endpoint::of(&folders, "var/node");
     let stopped = endpoint.change("POST", "/api/v1/tree/stop/platform/replicator/crdt", &json!({}));

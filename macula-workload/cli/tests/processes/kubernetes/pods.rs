@@ -95,6 +95,7 @@ impl Pods {
         let pods =
             Self { containers, addresses, template, ports, nameserver, last_address, folders };
         pods.run_comment("macula init", "");
+        pods.run_comment("identity delegate", "");
         pods
     }
 
@@ -107,11 +108,18 @@ impl Pods {
         let home = self.folders.at("pods/$2/data");
         let kubectl = format!("kubectl() {{ (export MACULA_HOME=\"{home}\"; shift 3; \"$@\"); }}");
         for line in lines {
+            let line = self.with_free_ports(line);
             let mut shell = self.command("sh", &self.folders.path);
             let output =
                 shell.args(["-ec", &format!("{kubectl}; {line} {more}")]).output().unwrap();
             assert!(output.status.success(), "{line}: {}", text(&output.stderr));
         }
+    }
+
+    fn with_free_ports(&self, text: &str) -> String {
+        let replace =
+            |text: String, (port, free)| text.replace(&format!(":{port}"), &format!(":{free}"));
+        self.ports.iter().fold(text.to_owned(), replace)
     }
 
     /// Returns a command with nothing in its environment but the programs of the images.
@@ -152,10 +160,8 @@ impl Pods {
             }
         }
         let local = |value: &Value| {
-            let mut value = value.as_str().unwrap().replace("$(POD_IP)", &address.to_string());
-            for (port, free) in &self.ports {
-                value = value.replace(&format!(":{port}"), &format!(":{free}"));
-            }
+            let value = value.as_str().unwrap().replace("$(POD_IP)", &address.to_string());
+            let value = self.with_free_ports(&value);
             let marked = value.replace("/data", "\0/data").replace("/secrets", "\0/secrets");
             marked.replace('\0', root.to_str().unwrap())
         };
@@ -163,9 +169,13 @@ impl Pods {
         let mut command = self.command(&words.next().unwrap_or_else(|| "macula".to_owned()), &root);
         command.args(words).args(items(&container["args"]).iter().map(local));
         for variable in items(&container["env"]) {
-            let value = match variable["valueFrom"]["fieldRef"]["fieldPath"].as_str() {
-                Some("status.podIP") => address.to_string(),
-                _ => local(&variable["value"]),
+            let source = &variable["valueFrom"];
+            let value = if source["fieldRef"]["fieldPath"] == "status.podIP" {
+                address.to_string()
+            } else if let Some(file) = source["secretKeyRef"]["key"].as_str() {
+                std::fs::read_to_string(self.folders.path.join(file)).unwrap()
+            } else {
+                local(&variable["value"])
             };
             command.env(variable["name"].as_str().unwrap(), value);
         }
@@ -174,13 +184,22 @@ impl Pods {
         command
     }
 
+    fn next_address(&self) -> Ipv4Addr {
+        let mut last = self.last_address.lock();
+        *last = Ipv4Addr::from_bits(last.to_bits() + 1);
+        *last
+    }
+
+    /// Starts a pod of the workers, with a number above those of the voters. The name server does not have its address.
+    pub(super) fn start_worker(&self, pod: usize) {
+        let container = &document("Deployment")["spec"]["template"]["spec"]["containers"][0];
+        let process = self.container(pod, self.next_address(), container).spawn().unwrap();
+        self.containers.lock().insert(pod, vec![KillOnDrop(process)]);
+    }
+
     /// Starts a pod at a new address.
     pub(super) fn start(&self, pod: usize) {
-        let address = {
-            let mut last = self.last_address.lock();
-            *last = Ipv4Addr::from_bits(last.to_bits() + 1);
-            *last
-        };
+        let address = self.next_address();
         let hostname = self.root(pod).join("bin/hostname");
         if !hostname.exists() {
             std::fs::create_dir_all(hostname.parent().unwrap()).unwrap();
@@ -264,6 +283,6 @@ impl Pods {
                 std::fs::read_to_string(self.root(pod).join("log")).ok()?
             ))
         };
-        (0..5).filter_map(log).collect()
+        (0..7).filter_map(log).collect()
     }
 }

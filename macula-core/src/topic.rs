@@ -28,6 +28,10 @@ const ANY: &str = "*";
 /// Wildcard for all remaining segments.
 const REST: &str = "**";
 
+/// Segment of an access rule that stands for the name in the certificate of the requesting node.
+#[doc(hidden)]
+pub const NAME_PLACEHOLDER: &str = "{name}";
+
 /// Error for an invalid topic or pattern.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -62,10 +66,17 @@ pub enum InvalidTopic {
     RestNotLast(String),
 }
 
-/// Returns a hint for a pattern of NATS or MQTT, and nothing for any other text.
+/// Returns a hint for a pattern of NATS or MQTT, and for a misplaced `{name}`. Other texts have none.
 fn hint(text: &str) -> String {
-    let translated = pattern_here(text);
-    translated.map(|translated| format!("; as a pattern, write {translated:?}")).unwrap_or_default()
+    if let Some(translated) = pattern_here(text) {
+        format!("; as a pattern, write {translated:?}")
+    } else if text.contains(NAME_PLACEHOLDER) {
+        format!(
+            "; only an access rule can have `{NAME_PLACEHOLDER}`, as a whole segment between dots"
+        )
+    } else {
+        String::new()
+    }
 }
 
 /// Name of a single topic or procedure.
@@ -179,12 +190,17 @@ impl std::ops::Deref for Topic {
 impl Pattern {
     /// Checks the name of an access rule: a pattern, or a prefix of keys or buckets such as `macula.kv.shop/**`.
     ///
+    /// A segment `{name}` stands for the name in the certificate of the node that makes a request, as in `device.{name}.**` or
+    /// `macula.kv.config/{name}/**`. Other patterns cannot have it.
+    ///
     /// # Errors
     ///
     /// [`InvalidTopic`].
     pub fn for_rule(text: &str) -> Result<Self, InvalidTopic> {
-        let Some(prefix) = text.strip_suffix("/**") else { return Self::new(text) };
-        check(prefix, false)?;
+        match text.strip_suffix("/**") {
+            Some(prefix) => check(prefix, NameSyntax::RulePrefix)?,
+            None => check(text, NameSyntax::RulePattern)?,
+        }
         Ok(Self(text.into()))
     }
 
@@ -271,8 +287,38 @@ impl From<Topic> for Pattern {
     }
 }
 
+/// Kind of text that [`check`] accepts.
+#[derive(Debug, Clone, Copy)]
+enum NameSyntax {
+    Topic,
+    Pattern,
+    /// Pattern of an access rule.
+    RulePattern,
+    /// Prefix of keys or buckets in an access rule, without its `/**`.
+    RulePrefix,
+}
+
+impl NameSyntax {
+    const fn has_wildcards(self) -> bool {
+        matches!(self, Self::Pattern | Self::RulePattern)
+    }
+
+    /// Returns the first character that a segment without a wildcard must not have.
+    fn illegal_character(self, segment: &str) -> Option<char> {
+        let is_illegal = |c: &char| !(c.is_alphanumeric() || "_-:#@/".contains(*c));
+        match self {
+            Self::RulePattern if segment == NAME_PLACEHOLDER => None,
+            Self::RulePrefix => {
+                let levels = segment.split('/').filter(|level| *level != NAME_PLACEHOLDER);
+                levels.flat_map(str::chars).find(is_illegal)
+            }
+            Self::Topic | Self::Pattern | Self::RulePattern => segment.chars().find(is_illegal),
+        }
+    }
+}
+
 /// Checks what topics and patterns have in common.
-fn check(text: &str, has_wildcards: bool) -> Result<(), InvalidTopic> {
+fn check(text: &str, syntax: NameSyntax) -> Result<(), InvalidTopic> {
     let owned = || text.to_owned();
     if text.is_empty() {
         return Err(InvalidTopic::Empty);
@@ -285,16 +331,15 @@ fn check(text: &str, has_wildcards: bool) -> Result<(), InvalidTopic> {
         return Err(InvalidTopic::TooDeep(owned(), count));
     }
 
-    let legal = |c: char| c.is_alphanumeric() || "_-:#@/".contains(c);
     for (index, segment) in text.split(SEPARATOR).enumerate() {
         match Segment::from(segment) {
-            Segment::Any | Segment::Rest if !has_wildcards => {
+            Segment::Any | Segment::Rest if !syntax.has_wildcards() => {
                 return Err(InvalidTopic::Wildcard(owned()));
             }
             Segment::Rest if index + 1 < count => return Err(InvalidTopic::RestNotLast(owned())),
             Segment::Any | Segment::Rest => {}
             Segment::Exact("") => return Err(InvalidTopic::EmptySegment(owned())),
-            Segment::Exact(exact) => match exact.chars().find(|c| !legal(*c)) {
+            Segment::Exact(exact) => match syntax.illegal_character(exact) {
                 Some('*') => return Err(InvalidTopic::PartialWildcard(owned())),
                 Some(c) => return Err(InvalidTopic::Character(owned(), c)),
                 None => {}
@@ -305,7 +350,7 @@ fn check(text: &str, has_wildcards: bool) -> Result<(), InvalidTopic> {
 }
 
 macro_rules! text {
-    ($type:ident, $has_wildcards:expr) => {
+    ($type:ident, $syntax:expr) => {
         impl $type {
             /// Checks a text and converts it.
             ///
@@ -313,7 +358,7 @@ macro_rules! text {
             ///
             /// [`InvalidTopic`].
             pub fn new(text: &str) -> Result<Self, InvalidTopic> {
-                check(text, $has_wildcards)?;
+                check(text, $syntax)?;
                 Ok(Self(text.into()))
             }
         }
@@ -354,8 +399,8 @@ macro_rules! text {
     };
 }
 
-text!(Topic, false);
-text!(Pattern, true);
+text!(Topic, NameSyntax::Topic);
+text!(Pattern, NameSyntax::Pattern);
 
 /// Converts a pattern of MQTT, NATS or AMQP. Returns `None` for any other text. `**` is valid only
 /// at the end, so the part after `#` is left out, and the pattern matches more.

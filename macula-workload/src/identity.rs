@@ -11,8 +11,8 @@ use std::time::Duration;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::file::{FileError, read_key, read_public, read_secret};
 use macula_core::identity::{
-    Authority, Certificate, IssueError, MalformedCertificate, NoEntropy, NodeId, Validity,
-    crl_from_pem, self_signed,
+    Authority, Certificate, IssueError, MalformedCertificate, NoEntropy, NodeId, NodeSubject,
+    Validity, crl_from_pem, self_signed,
 };
 use macula_core::os::{PRIVATE_MODE, create_file};
 use macula_core::text::{BYTE_ORDER_MARK, has_utf8_mark};
@@ -224,8 +224,31 @@ impl EphemeralRealm {
     ///
     /// Also [`Error::Issue`] if a role is not valid.
     pub fn issue_with_roles(&self, roles: &[&str]) -> Result<Credentials, Error> {
-        let key = Keypair::generate()?;
-        let certificate = self.authority.issue(key.node_id(), self.valid, roles)?;
+        self.issue_to(Keypair::generate()?, None, roles)
+    }
+
+    /// Returns credentials for a new node with roles, and with the name that `{name}` in [access rules](crate::access)
+    /// stands for: 1 to 64 letters, digits, `-` or `_`.
+    ///
+    /// # Errors
+    ///
+    /// Also [`Error::Issue`] if the name or a role is not valid.
+    pub fn issue_named(&self, name: &str, roles: &[&str]) -> Result<Credentials, Error> {
+        self.issue_to(Keypair::generate()?, Some(name), roles)
+    }
+
+    fn issue_to(
+        &self,
+        key: Keypair,
+        name: Option<&str>,
+        roles: &[&str],
+    ) -> Result<Credentials, Error> {
+        let subject = NodeSubject {
+            node: key.node_id(),
+            name: name.map(str::to_owned),
+            roles: roles.iter().map(|role| (*role).to_owned()).collect(),
+        };
+        let certificate = self.authority.issue_for(&subject, self.valid)?;
         let authorities = vec![self.authority.certificate().clone()];
         let trust = Trust::Realm(RealmAuthorities { authorities, revocation_lists: Vec::new() });
         let identity = KeyAndChain { key, chain: vec![certificate] };

@@ -26,6 +26,9 @@
 //! both separate segments, in a rule and in a name: `bank.**` covers `bank.ledger` and `bank/ledger`.
 //! With trust by node ids no node has roles.
 //!
+//! The segment `{name}` stands for the name in the certificate of the node that acts, as in `device.{name}.**`. For a node
+//! without such a name and for an admin token, it matches nothing in an allowing rule, and any segment in a denying one.
+//!
 //! Voters announce themselves under the name `macula.consensus`, and relays under `macula.relay`.
 //! `advertise` applies to both: nodes use only voters and relays that may have these names. The
 //! [default](RuleSet::default) does not apply to these two names, nor to `store`. Members can
@@ -59,6 +62,7 @@
 
 mod authorizer;
 mod principal;
+mod rule_name;
 mod rules;
 mod service_rights;
 mod spelling;

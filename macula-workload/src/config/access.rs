@@ -103,6 +103,8 @@ fn pattern(entry: &ConfigEntry<'_>, text: &str) -> Result<Pattern, Error> {
     }
 
     let has_paths = ["macula.kv.", "macula.crdt."].iter().any(|service| text.starts_with(service));
-    let parsed = if has_paths { Pattern::for_rule(text) } else { text.parse() };
+    // Only keys and buckets have prefixes. The parser of other patterns refuses one, with the spelling to use.
+    let is_misplaced_prefix = text.ends_with("/**") && !has_paths;
+    let parsed = if is_misplaced_prefix { text.parse() } else { Pattern::for_rule(text) };
     parsed.map_err(|source| entry.fault(Problem::NotPattern { found: text.to_owned(), source }))
 }

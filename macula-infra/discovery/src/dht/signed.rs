@@ -263,7 +263,7 @@ impl<T: SignableContent> Signed<T> {
     }
 
     /// Verifies a statement that a node hands over. If the access rules for the author depend on
-    /// roles that this node does not know, they apply to the sender instead.
+    /// roles or a name that this node does not know, they apply to the sender instead.
     ///
     /// # Errors
     ///

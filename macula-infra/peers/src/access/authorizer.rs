@@ -18,7 +18,7 @@ use macula_infra_transport::tls::Credentials;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::principal::{Principal, ProtectedResource, has_role};
+use super::principal::{Principal, ProtectedResource, ProvedSubject, Requester, has_role};
 use super::rules::{Action, DenyReason, PermissionRule, RuleEffect, RuleSet, names_part_of};
 use super::spelling;
 use super::verdict::Verdict;
@@ -121,33 +121,46 @@ impl Authorizer {
     pub fn allows_any(&self, node: NodeId, action: Action, pattern: &str) -> bool {
         let rules = self.0.rules.load();
         let name = ProtectedResource::Dotted(pattern);
-        let decides = |rule: &PermissionRule| {
+        let decides = |requester: Requester<'_>, rule: &PermissionRule| {
             // One allowed topic is enough, so a denial decides only if it covers the whole pattern.
-            let matches_name = |of_rule: &Pattern| match rule.effect {
+            let matches_name = |of_rule| match rule.effect {
                 RuleEffect::Allow => spelling::meets(of_rule, name),
                 RuleEffect::Deny => spelling::covers(of_rule, name),
             };
             rule.matches_action(action)
-                && (rule.names.is_empty() || rule.names.iter().any(matches_name))
+                && (rule.names.is_empty() || rule.names_for(requester.name).any(matches_name))
         };
 
         rules.allows_all()
-            || self
-                .roles_of(node)
-                .is_some_and(|roles| rules.decide_among(Some(node), &roles, decides).is_ok())
+            || self.subject_of(node).is_some_and(|subject| {
+                let requester = subject.requester(node);
+                rules.decide_among(requester, |rule| decides(requester, rule)).is_ok()
+            })
     }
 
-    /// Returns this node with its roles.
-    fn own_principal<'a>(&self, roles: &'a [String]) -> Principal<'a> {
-        Principal { node: self.node(), roles, realm: self.0.realm, is_trusted: true }
+    /// Calls a function with this node, as its current certificate describes it.
+    pub(super) fn with_own_principal<T>(&self, decide: impl FnOnce(Principal<'_>) -> T) -> T {
+        self.0.credentials.with_own_subject(|roles, name| {
+            decide(Principal {
+                node: self.node(),
+                roles,
+                name,
+                realm: self.0.realm,
+                is_trusted: true,
+            })
+        })
     }
 
-    /// Returns the roles of this node, or those that another node has proved.
-    pub(super) fn roles_of(&self, node: NodeId) -> Option<Arc<[String]>> {
+    /// Returns the roles and the name of this node, or those that another node has proved.
+    pub(super) fn subject_of(&self, node: NodeId) -> Option<ProvedSubject> {
         if node == self.node() {
-            return Some(self.0.credentials.own_roles());
+            let credentials = &self.0.credentials;
+            return Some(ProvedSubject {
+                roles: credentials.own_roles(),
+                name: credentials.own_name(),
+            });
         }
-        self.0.cache.roles.lock().get(&node).cloned()
+        self.0.cache.subjects.lock().get(&node).cloned()
     }
 }
 
@@ -211,10 +224,10 @@ pub trait AuthorizerInternals {
     /// Adds a denial to the audit that other code has decided.
     fn audit_denial(&self, node: NodeId, action: impl Into<&'static str>, name: &str, reason: &str);
 
-    /// Remembers the roles of a connected peer.
+    /// Remembers the roles and the name of a connected peer.
     fn remember(&self, peer: &PeerHandle);
 
-    /// Forgets the roles of unknown nodes, and returns the number of the remaining nodes.
+    /// Forgets the roles and names of unknown nodes, and returns the number of the remaining nodes.
     fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize;
 
     /// Decides on an action of any node of this realm. Denials are not audited.
@@ -267,7 +280,7 @@ impl AuthorizerInternals for Authorizer {
         } else if !principal.is_trusted && name.is_internal() {
             Err(DenyReason::Unauthenticated)
         } else {
-            self.0.rules.load().decide(Some(principal.node), principal.roles, action, name)
+            self.0.rules.load().decide(principal.requester(), action, name)
         };
 
         decided.map_err(|reason| {
@@ -282,8 +295,7 @@ impl AuthorizerInternals for Authorizer {
         if self.0.rules.load().allows_all() {
             return Ok(());
         }
-        let roles = self.0.credentials.own_roles();
-        self.authorize(self.own_principal(&roles), action, name)
+        self.with_own_principal(|own| self.authorize(own, action, name))
     }
 
     fn check_roles(
@@ -292,15 +304,15 @@ impl AuthorizerInternals for Authorizer {
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Result<(), String> {
-        let decided = self.0.rules.load().decide(None, roles, action, name);
+        let decided = self.0.rules.load().decide(Requester::token(roles), action, name);
         decided.map_err(|reason| reason.to_string())
     }
 
     fn allows(&self, node: NodeId, action: Action, name: ProtectedResource<'_>) -> bool {
         let rules = self.0.rules.load();
         let is_allowed =
-            |roles: Arc<[String]>| rules.decide(Some(node), &roles, action, name).is_ok();
-        rules.allows_all() || self.roles_of(node).is_some_and(is_allowed)
+            |subject: ProvedSubject| rules.decide(subject.requester(node), action, name).is_ok();
+        rules.allows_all() || self.subject_of(node).is_some_and(is_allowed)
     }
 
     fn rule_changes(&self) -> watch::Receiver<()> {
@@ -318,19 +330,21 @@ impl AuthorizerInternals for Authorizer {
     }
 
     fn remember(&self, peer: &PeerHandle) {
-        // A peer that failed verification and was only reported has no roles.
-        let roles = if peer.trusted { peer.roles.as_slice() } else { &[] };
-        let mut known = self.0.cache.roles.lock();
+        // A peer that failed verification and was only reported has neither roles nor a name.
+        let roles = Principal::peer(peer).roles.into();
+        let name = peer.name.clone().filter(|_| peer.trusted);
+
+        let mut known = self.0.cache.subjects.lock();
         if known.len() >= NODES_MAX && !known.contains_key(&peer.node) {
             known.pop_first();
         }
-        known.insert(peer.node, roles.into());
+        known.insert(peer.node, ProvedSubject { roles, name });
     }
 
     fn retain_roles(&self, is_known: &dyn Fn(NodeId) -> bool) -> usize {
-        let mut roles = self.0.cache.roles.lock();
-        roles.retain(|node, _| is_known(*node));
-        roles.len()
+        let mut subjects = self.0.cache.subjects.lock();
+        subjects.retain(|node, _| is_known(*node));
+        subjects.len()
     }
 
     fn verdict(&self, node: NodeId, action: Action, name: ProtectedResource<'_>) -> Verdict {
@@ -338,24 +352,25 @@ impl AuthorizerInternals for Authorizer {
         if rules.rules.is_empty() {
             return Verdict::Allowed;
         }
-        rules.verdict(node, self.roles_of(node).as_deref(), action, name)
+        rules.verdict(node, self.subject_of(node).as_ref(), action, name)
     }
 
     fn voting_right(&self, node: NodeId) -> Option<VotingRight> {
         let rules = self.rules();
-        let roles = self.roles_of(node);
+        let subject = self.subject_of(node);
         let name = ProtectedResource::Dotted(VOTERS);
-        if let Verdict::Denied(_) = rules.verdict(node, roles.as_deref(), Action::Advertise, name) {
+        if let Verdict::Denied(_) = rules.verdict(node, subject.as_ref(), Action::Advertise, name) {
             return Some(VotingRight::Denied);
         }
 
-        let roles = roles?;
+        let subject = subject?;
+        let requester = subject.requester(node);
         let names_voters = |rule: &PermissionRule| {
-            rule.mentions(VOTERS) && rule.matches_request(Action::Advertise, name)
+            rule.mentions(VOTERS) && rule.matches_request(requester.name, Action::Advertise, name)
         };
-        let is_proven = has_role(&roles, JOIN_CLUSTER.roles)
-            || rules.first_decision(Some(node), &roles, names_voters) == Some(Ok(()))
-            || self.denial_of(Some(node), &roles, JOIN_CLUSTER).is_none();
+        let is_proven = has_role(requester.roles, JOIN_CLUSTER.roles)
+            || rules.first_decision(requester, names_voters) == Some(Ok(()))
+            || self.denial_of(requester, JOIN_CLUSTER).is_none();
         Some(if is_proven { VotingRight::Proven } else { VotingRight::Unproven })
     }
 
@@ -370,7 +385,7 @@ impl AuthorizerInternals for Authorizer {
 /// Nodes that were connected, and nodes that were reported.
 #[derive(Debug, Default)]
 struct NodeCache {
-    roles: Mutex<BTreeMap<NodeId, Arc<[String]>>>,
+    subjects: Mutex<BTreeMap<NodeId, ProvedSubject>>,
     reported: Mutex<AuditedNodes>,
 }
 

@@ -3,9 +3,10 @@
 use macula_core::identity::NodeId;
 use macula_core::network::PartPath;
 use macula_core::settings::{InvalidValue, check_range};
-use macula_core::topic::{Pattern, PatternInternals as _, Segment};
+use macula_core::topic::{NAME_PLACEHOLDER, Pattern, Segment};
 
-use super::principal::ProtectedResource;
+use super::principal::{ProtectedResource, Requester};
+use super::rule_name::{NameBinding, PrefixMatch, RuleName, has_placeholder};
 use super::spelling;
 
 /// Maximum number of rules. Each check may evaluate all of them.
@@ -81,7 +82,9 @@ macula_core::settings! {
         /// both separate segments, in a rule and in a name. An empty list stands for all. For a subscription
         /// pattern, a denying rule matches if the two patterns share any topic. An allowing rule matches only if
         /// it covers the whole pattern. "macula.kv.shop/**" stands for the keys that begin with "shop/", and
-        /// "macula.crdt.shop/**" for such buckets.
+        /// "macula.crdt.shop/**" for such buckets. The segment `{name}` stands for the name in the certificate of
+        /// the node that acts. If that node has none, the segment matches nothing in an allowing rule, and any
+        /// segment in a denying one.
         pub names: Vec<Pattern> = Vec::new();
     }
 }
@@ -127,7 +130,7 @@ fn below_service<'a>(
     pattern: &'a Pattern,
     service: ProtectedResource<'_>,
 ) -> Option<impl Iterator<Item = Segment<'a>>> {
-    let mut segments = spelling::segments(pattern.as_str());
+    let mut segments = RuleName::for_anyone(pattern).segments();
     let is_below = service.segments().all(|own| match segments.next() {
         Some(Segment::Any) => true,
         Some(segment) => segment == own,
@@ -162,46 +165,67 @@ impl PermissionRule {
         self.matches_action(Action::Call)
     }
 
-    /// Returns true if the rule applies to an action and a name.
-    pub(super) fn matches_request(&self, action: Action, name: ProtectedResource<'_>) -> bool {
-        let matches_name = |pattern: &Pattern| match self.effect {
+    /// Returns the patterns of the rule that can apply to a requester, with `{name}` replaced.
+    pub(super) fn names_for<'a>(
+        &'a self,
+        binding: NameBinding<'a>,
+    ) -> impl Iterator<Item = RuleName<'a>> {
+        self.names.iter().filter_map(move |pattern| match (binding, self.effect) {
+            (NameBinding::Certified(name), _) => Some(RuleName::for_node(pattern, name)),
+            (NameBinding::Unnamed, RuleEffect::Allow) if has_placeholder(pattern) => None,
+            (NameBinding::Unnamed | NameBinding::Anyone, _) => Some(RuleName::for_anyone(pattern)),
+        })
+    }
+
+    /// Returns true if a pattern of the rule applies to a name.
+    pub(super) fn matches_name(&self, pattern: RuleName<'_>, name: ProtectedResource<'_>) -> bool {
+        match self.effect {
             RuleEffect::Allow => spelling::covers(pattern, name),
             RuleEffect::Deny => spelling::meets(pattern, name),
-        };
+        }
+    }
+
+    /// Returns true if the rule applies to an action and a name.
+    pub(super) fn matches_request(
+        &self,
+        binding: NameBinding<'_>,
+        action: Action,
+        name: ProtectedResource<'_>,
+    ) -> bool {
+        let matches_name = |pattern| self.matches_name(pattern, name);
         self.matches_action(action)
-            && (self.names.is_empty() || self.names.iter().any(matches_name))
+            && (self.names.is_empty() || self.names_for(binding).any(matches_name))
     }
 
     /// Returns true if the rule applies to the call of a part of a service. `name` is the dotted name of the part.
     ///
     /// A dotted pattern denies all parts that it could mean, and allows only those that it seems to mean.
-    pub(super) fn matches_path(&self, service: &str, path: PartPath<'_>, name: &str) -> bool {
+    pub(super) fn matches_path(
+        &self,
+        binding: NameBinding<'_>,
+        service: &str,
+        path: PartPath<'_>,
+        name: &str,
+    ) -> bool {
         let name = ProtectedResource::Dotted(name);
-        let matches_name = |pattern: &Pattern| {
-            let prefix = pattern
-                .path_prefix()
-                .and_then(|name| name.strip_prefix(service)?.strip_prefix('.'));
-            match (self.effect, prefix) {
-                (RuleEffect::Allow, Some(prefix)) => path.is_within(prefix),
-                (RuleEffect::Deny, Some(prefix)) => path.meets(prefix),
+        let matches_name =
+            |pattern: RuleName<'_>| match (self.effect, pattern.match_prefix(service, path)) {
+                (RuleEffect::Allow, Some(found)) => found == PrefixMatch::Within,
+                (RuleEffect::Deny, Some(found)) => found != PrefixMatch::Disjoint,
                 (RuleEffect::Allow, None) => {
                     let first = service.split('.').count();
                     spelling::covers(pattern, name)
                         && !spelling::splits_level(pattern, first, levels_of(path))
                 }
                 (RuleEffect::Deny, None) => spelling::meets(pattern, name),
-            }
-        };
+            };
 
-        self.matches_calls() && (self.names.is_empty() || self.names.iter().any(matches_name))
+        self.matches_calls() && (self.names.is_empty() || self.names_for(binding).any(matches_name))
     }
 
     /// Returns true if the rule has this name or one below it, written without a wildcard in between.
     pub(super) fn mentions(&self, name: &str) -> bool {
-        self.names.iter().any(|pattern| {
-            let mut segments = pattern.as_str().split(['.', '/']);
-            name.split('.').all(|segment| segments.next() == Some(segment))
-        })
+        self.names_for(NameBinding::Anyone).any(|pattern| pattern.mentions(name))
     }
 
     /// Returns true if the rule is about calls of a service or of its parts: it mentions the service, or denies it by a `*`.
@@ -212,8 +236,8 @@ impl PermissionRule {
         self.matches_calls() && (self.mentions(service) || denies)
     }
 
-    /// Returns true if the rule applies to a node with these roles, or to a client that has only roles.
-    pub(super) fn matches_node(&self, node: Option<NodeId>, roles: &[String]) -> bool {
+    /// Returns true if the rule applies to the id or to a role of a requester.
+    pub(super) fn matches_node(&self, Requester { node, roles, .. }: Requester<'_>) -> bool {
         let applies_to_all = self.nodes.is_empty() && self.roles.is_empty();
         applies_to_all
             || node.is_some_and(|node| self.nodes.contains(&node))
@@ -231,8 +255,28 @@ impl RuleSet {
         check_range("rules", self.rules.len(), 0, RULES_MAX)
     }
 
-    /// Returns a warning for each dotted name of keys or buckets, which covers more than those below a prefix.
+    /// Returns a warning for each name in a rule that covers more than it seems to.
     pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.prefix_warnings();
+        warnings.extend(self.placeholder_warnings());
+        warnings
+    }
+
+    /// Returns a warning for each allowed name that begins with `{name}`, so that nodes share a namespace with services.
+    fn placeholder_warnings(&self) -> impl Iterator<Item = String> {
+        let allowing = (1..).zip(&self.rules).filter(|(_, rule)| rule.effect == RuleEffect::Allow);
+        allowing.flat_map(|(number, rule)| {
+            let names = rule.names.iter().filter(|name| name.as_str().starts_with(NAME_PLACEHOLDER));
+            names.map(move |name| {
+                format!(
+                    "access rule {number}: {name:?} also allows a node the names of a service that is called like the node: write a prefix, as in \"device.{name}\""
+                )
+            })
+        })
+    }
+
+    /// Returns a warning for each dotted name of keys or buckets, which covers more than those below a prefix.
+    fn prefix_warnings(&self) -> Vec<String> {
         let warning = |(number, name): (usize, &Pattern)| {
             let (service, prefix) =
                 ["macula.kv.", "macula.crdt."].into_iter().find_map(|service| {
@@ -264,12 +308,11 @@ impl RuleSet {
     /// Checks whether a node, or a client that has only roles, may perform an action.
     pub(super) fn decide(
         &self,
-        node: Option<NodeId>,
-        roles: &[String],
+        requester: Requester<'_>,
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Result<(), DenyReason> {
-        self.decide_among(node, roles, |rule| rule.matches_request(action, name))?;
+        self.decide_among(requester, |rule| rule.matches_request(requester.name, action, name))?;
         match action {
             Action::Publish => self.check_protectable(name.text()),
             Action::Call | Action::Advertise | Action::Subscribe | Action::Store => Ok(()),
@@ -285,7 +328,9 @@ impl RuleSet {
         let is_escaped = |rule: &PermissionRule| {
             rule.effect == RuleEffect::Deny
                 && rule.matches_action(Action::Subscribe)
-                && rule.names.iter().any(|name| spelling::escapes_through_wildcard(name, topic))
+                && rule
+                    .names_for(NameBinding::Anyone)
+                    .any(|name| spelling::escapes_through_wildcard(name, topic))
         };
         match self.rules.iter().position(is_escaped) {
             Some(index) => Err(DenyReason::Exposed(index + 1)),
@@ -296,11 +341,10 @@ impl RuleSet {
     /// Returns the decision of the first of some rules that applies to a node, or else the default.
     pub(super) fn decide_among(
         &self,
-        node: Option<NodeId>,
-        roles: &[String],
+        requester: Requester<'_>,
         is_among: impl Fn(&PermissionRule) -> bool,
     ) -> Result<(), DenyReason> {
-        self.first_decision(node, roles, is_among).unwrap_or(match self.default {
+        self.first_decision(requester, is_among).unwrap_or(match self.default {
             RuleEffect::Allow => Ok(()),
             RuleEffect::Deny => Err(DenyReason::Default),
         })
@@ -309,13 +353,12 @@ impl RuleSet {
     /// Returns the decision of the first of some rules that applies to a node, or `None` if there is no such rule.
     pub(super) fn first_decision(
         &self,
-        node: Option<NodeId>,
-        roles: &[String],
+        requester: Requester<'_>,
         is_among: impl Fn(&PermissionRule) -> bool,
     ) -> Option<Result<(), DenyReason>> {
         let mut rules = self.rules.iter().enumerate();
         let (index, rule) =
-            rules.find(|(_, rule)| is_among(rule) && rule.matches_node(node, roles))?;
+            rules.find(|(_, rule)| is_among(rule) && rule.matches_node(requester))?;
         Some(match rule.effect {
             RuleEffect::Allow => Ok(()),
             RuleEffect::Deny => Err(DenyReason::Rule(index + 1)),
@@ -325,7 +368,8 @@ impl RuleSet {
     /// Returns true if some nodes may not call a name.
     pub(super) fn restricts_calls_of(&self, name: ProtectedResource<'_>) -> bool {
         let denies = |rule: &PermissionRule| {
-            rule.effect == RuleEffect::Deny && rule.matches_request(Action::Call, name)
+            rule.effect == RuleEffect::Deny
+                && rule.matches_request(NameBinding::Anyone, Action::Call, name)
         };
         self.default == RuleEffect::Deny || self.rules.iter().any(denies)
     }
@@ -336,7 +380,7 @@ impl RuleSet {
         let of_calls = self.rules.iter().filter(|rule| rule.matches_calls());
         let names = of_calls.flat_map(|rule| &rule.names);
         let is_part = |pattern: &&Pattern| {
-            let segments = spelling::segments(pattern.as_str());
+            let segments = RuleName::for_anyone(pattern).segments();
             segments.take_while(|segment| *segment != Segment::Rest).count() >= PART_DEPTH
         };
         names.filter(is_part).cloned().collect()

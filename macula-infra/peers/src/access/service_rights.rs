@@ -9,7 +9,8 @@ use macula_core::network::{
 use macula_infra_transport::PeerHandle;
 
 use super::authorizer::{Authorizer, AuthorizerInternals as _};
-use super::principal::{Principal, ProtectedResource, has_role};
+use super::principal::{Principal, ProtectedResource, Requester, has_role};
+use super::rule_name::{NameBinding, has_placeholder};
 use super::rules::{Action, PermissionRule, names_part_of};
 
 /// Maximum length of a name in the audit, in bytes. Keys can be longer.
@@ -52,28 +53,38 @@ impl ServiceRights {
         }
     }
 
-    fn with_roles<T>(&self, decide: impl FnOnce(&[String]) -> T) -> T {
+    fn with_requester<T>(&self, decide: impl FnOnce(Requester<'_>) -> T) -> T {
         match &self.holder {
-            RightsHolder::Peer(peer) => decide(Principal::peer(peer).roles),
-            RightsHolder::OwnNode => decide(&self.access.0.credentials.own_roles()),
-            RightsHolder::Token(roles) => decide(roles),
+            RightsHolder::Peer(peer) => decide(Principal::peer(peer).requester()),
+            RightsHolder::OwnNode => self.access.with_own_principal(|own| decide(own.requester())),
+            RightsHolder::Token(roles) => decide(Requester::token(roles)),
         }
     }
 
     /// Checks the call of a name by the rules that match it. A denial is audited.
-    fn check(&self, name: &str, matches: impl Fn(&PermissionRule) -> bool) -> Result<(), String> {
+    fn check(
+        &self,
+        name: &str,
+        matches: impl Fn(&PermissionRule, NameBinding<'_>) -> bool,
+    ) -> Result<(), String> {
         let rules = self.access.rules();
-        let node = self.node();
-        self.with_roles(|roles| rules.decide_among(node, roles, matches)).map_err(|reason| {
+        let decided = self.with_requester(|requester| {
+            rules.decide_among(requester, |rule| matches(rule, requester.name))
+        });
+
+        decided.map_err(|reason| {
             self.report(name, &reason.to_string());
-            let holder =
-                node.map_or_else(|| "the roles of the token".to_owned(), |node| node.short());
+            let holder = self
+                .node()
+                .map_or_else(|| "the roles of the token".to_owned(), |node| node.short());
             format!("{holder} may not call {:?}: {reason}", shortened(name))
         })
     }
 
     fn check_name(&self, name: &str) -> Result<(), String> {
-        self.check(name, |rule| rule.matches_request(Action::Call, ProtectedResource::Dotted(name)))
+        self.check(name, |rule, binding| {
+            rule.matches_request(binding, Action::Call, ProtectedResource::Dotted(name))
+        })
     }
 }
 
@@ -89,7 +100,7 @@ impl CallerRights for ServiceRights {
     fn check_path(&self, path: PartPath<'_>) -> Result<(), String> {
         let service = self.service.replace('/', ".");
         let name = format!("{service}.{}", path.dotted());
-        self.check(&name, |rule| rule.matches_path(&service, path, &name))
+        self.check(&name, |rule, binding| rule.matches_path(binding, &service, path, &name))
     }
 
     fn has_rules_for(&self, service: &str) -> bool {
@@ -100,11 +111,13 @@ impl CallerRights for ServiceRights {
         &self,
         GuardedData { service, part, name }: GuardedData<'_>,
     ) -> Result<(), String> {
-        let names_data = |rule: &PermissionRule| rule.matches_calls() && rule.mentions(name);
-        let is_exempt = self.with_roles(|roles| {
-            has_role(roles, &[OPERATOR])
-                || self.access.rules().first_decision(self.node(), roles, names_data)
-                    == Some(Ok(()))
+        let is_exempt = self.with_requester(|requester| {
+            let names_data = |rule: &PermissionRule| {
+                rule.matches_calls()
+                    && rule.names_for(requester.name).any(|pattern| pattern.mentions(name))
+            };
+            has_role(requester.roles, &[OPERATOR])
+                || self.access.rules().first_decision(requester, names_data) == Some(Ok(()))
         });
 
         if is_exempt {
@@ -118,7 +131,10 @@ impl CallerRights for ServiceRights {
 
     fn is_separated_from(&self, other: NodeId) -> bool {
         let rules = self.access.rules();
-        let theirs = self.access.roles_of(other);
+        let subject = self.access.subject_of(other);
+        let theirs = subject
+            .as_ref()
+            .map_or_else(|| Requester::unproved(other), |subject| subject.requester(other));
         let service = ProtectedResource::Path(&self.service);
         let dotted = self.service.replace('/', ".");
 
@@ -127,14 +143,23 @@ impl CallerRights for ServiceRights {
                 && (rule.mentions(&dotted)
                     || rule.names.iter().any(|name| names_part_of(name, service)))
         };
-        let differs = |rule: &PermissionRule| {
-            let applies = self.with_roles(|roles| rule.matches_node(self.node(), roles));
-            let depends_on_unknown_roles = theirs.is_none() && !rule.roles.is_empty();
-            depends_on_unknown_roles
-                || applies != rule.matches_node(Some(other), theirs.as_deref().unwrap_or_default())
+        let differs = |ours: Requester<'_>, rule: &PermissionRule| {
+            let applies = rule.matches_node(ours);
+            let depends_on_unknown_roles = subject.is_none() && !rule.roles.is_empty();
+            // An unknown name differs from each known one, and from the lack of one.
+            let names_other_parts = applies
+                && ours.name != theirs.name
+                && rule
+                    .names
+                    .iter()
+                    .any(|name| has_placeholder(name) && names_part_of(name, service));
+            depends_on_unknown_roles || names_other_parts || applies != rule.matches_node(theirs)
         };
 
-        self.has_part_rules() && rules.rules.iter().filter(names_parts).any(differs)
+        self.has_part_rules()
+            && self.with_requester(|ours| {
+                rules.rules.iter().filter(names_parts).any(|rule| differs(ours, rule))
+            })
     }
 
     fn voting_right(&self) -> VotingRight {
@@ -146,7 +171,7 @@ impl CallerRights for ServiceRights {
     }
 
     fn denial_of(&self, operation: ReservedOperation<'_>) -> Option<String> {
-        self.with_roles(|roles| self.access.denial_of(self.node(), roles, operation))
+        self.with_requester(|requester| self.access.denial_of(requester, operation))
     }
 
     fn report(&self, operation: &str, reason: &str) {
@@ -166,10 +191,11 @@ impl Authorizer {
         if rules.allows_all() {
             return false;
         }
-        let Some(roles) = self.roles_of(node) else { return false };
+        let Some(subject) = self.subject_of(node) else { return false };
+        let requester = subject.requester(node);
 
         let resource = ProtectedResource::Path(service);
-        if rules.decide(Some(node), &roles, Action::Call, resource).is_err() {
+        if rules.decide(requester, Action::Call, resource).is_err() {
             return true;
         }
         if !self.names_part_of(resource) {
@@ -178,26 +204,27 @@ impl Authorizer {
 
         let service = service.replace('/', ".");
         let name = format!("{service}.{}", path.dotted());
-        let matches = |rule: &PermissionRule| rule.matches_path(&service, path, &name);
-        rules.decide_among(Some(node), &roles, matches).is_err()
+        let matches =
+            |rule: &PermissionRule| rule.matches_path(requester.name, &service, path, &name);
+        rules.decide_among(requester, matches).is_err()
     }
 
-    /// Returns why a node with these roles may not do a reserved operation, or `None` if it may.
+    /// Returns why a requester may not do a reserved operation, or `None` if it may.
     pub(super) fn denial_of(
         &self,
-        node: Option<NodeId>,
-        roles: &[String],
+        requester: Requester<'_>,
         operation: ReservedOperation<'_>,
     ) -> Option<String> {
         let name = ProtectedResource::Dotted(operation.name);
-        let matches = |rule: &PermissionRule| rule.matches_request(Action::Call, name);
-        if let Some(decided) = self.rules().first_decision(node, roles, matches) {
+        let matches =
+            |rule: &PermissionRule| rule.matches_request(requester.name, Action::Call, name);
+        if let Some(decided) = self.rules().first_decision(requester, matches) {
             return decided.err().map(|reason| reason.to_string());
         }
 
         let is_allowed = !self.0.credentials.reserves_operations()
             || operation.is_exempt
-            || has_role(roles, operation.roles);
+            || has_role(requester.roles, operation.roles);
         if is_allowed {
             return None;
         }

@@ -3,8 +3,9 @@
 use macula_core::identity::{Keypair, NodeId};
 use proptest::prelude::*;
 
+use super::principal::Requester;
 use super::rules::{DenyReason, names_part_of};
-use super::{Action, PermissionRule, Principal, ProtectedResource, RuleEffect, RuleSet};
+use super::{Action, PermissionRule, ProtectedResource, RuleEffect, RuleSet};
 
 fn node(number: u8) -> NodeId {
     Keypair::from_seed([number; 32]).node_id()
@@ -22,8 +23,7 @@ fn decide(
     name: ProtectedResource<'_>,
 ) -> Result<(), DenyReason> {
     let roles: Vec<String> = who.1.iter().map(|role| (*role).to_owned()).collect();
-    let subject = Principal { node: node(who.0), roles: &roles, realm: [0; 32], is_trusted: true };
-    rules.decide(Some(subject.node), subject.roles, action, name)
+    rules.decide(Requester::node(node(who.0), &roles, None), action, name)
 }
 
 #[test]

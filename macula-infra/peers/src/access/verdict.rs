@@ -1,14 +1,15 @@
 //! Decisions about nodes that need not be connected, such as the author of a stored entry.
 //!
-//! Node ids are always known, but roles are proved by a certificate when a node connects. A node's
-//! roles are remembered while it is known. Without them, some rules leave the decision open.
+//! Node ids are always known, but roles and name are proved by a certificate when a node connects.
+//! They are remembered while the node is known. Without them, some rules leave the decision open.
 //!
 //! These decisions are about actions that earlier releases did not check. So that a node with older
 //! rules keeps working, the default does not apply to them, nor does a rule for all nodes and names.
 
 use macula_core::identity::NodeId;
 
-use super::principal::ProtectedResource;
+use super::principal::{ProtectedResource, ProvedSubject, Requester};
+use super::rule_name::{RuleName, has_placeholder};
 use super::rules::{Action, PermissionRule, RuleEffect, RuleSet};
 
 /// Decision about an action of a node.
@@ -18,34 +19,38 @@ pub enum Verdict {
     Allowed,
     /// A rule denies the action, for this reason.
     Denied(String),
-    /// The decision depends on the roles of the node, which are unknown.
+    /// The decision depends on the roles or the name of the node, which are unknown.
     Unknown,
 }
 
 impl RuleSet {
-    /// Decides on an action of a node whose roles may be unknown.
+    /// Decides on an action of a node whose certificate may be unknown.
     pub(super) fn verdict(
         &self,
         node: NodeId,
-        roles: Option<&[String]>,
+        subject: Option<&ProvedSubject>,
         action: Action,
         name: ProtectedResource<'_>,
     ) -> Verdict {
+        let requester =
+            subject.map_or_else(|| Requester::unproved(node), |subject| subject.requester(node));
         let applies = |rule: &PermissionRule| {
             let is_specific = match action {
                 // No rule of an earlier release has meant this action.
                 Action::Store => rule.actions.contains(&action),
                 _ => !(rule.nodes.is_empty() && rule.roles.is_empty() && rule.names.is_empty()),
             };
-            is_specific && rule.matches_request(action, name)
+            is_specific && rule.matches_request(requester.name, action, name)
         };
 
-        // The first matching rule decides. While the roles are unknown, each earlier rule that names roles may be that
-        // one. So a verdict is certain only if none of them has the opposite effect.
+        // The first matching rule decides. While the certificate is unknown, each earlier rule that needs a role or a
+        // name may be that one. So a verdict is certain only if none of them has the opposite effect.
         let mut may_allow = false;
         let mut may_deny = false;
         for (index, rule) in self.rules.iter().enumerate().filter(|(_, rule)| applies(rule)) {
-            if rule.matches_node(Some(node), roles.unwrap_or_default()) {
+            let matches_node = rule.matches_node(requester);
+            let needs_unknown_name = subject.is_none() && !rule.matches_without_name(name);
+            if matches_node && !needs_unknown_name {
                 return match rule.effect {
                     RuleEffect::Allow if !may_deny => Verdict::Allowed,
                     RuleEffect::Deny if !may_allow => {
@@ -54,7 +59,7 @@ impl RuleSet {
                     RuleEffect::Allow | RuleEffect::Deny => Verdict::Unknown,
                 };
             }
-            if roles.is_none() && !rule.roles.is_empty() {
+            if subject.is_none() && (matches_node || !rule.roles.is_empty()) {
                 may_allow |= rule.effect == RuleEffect::Allow;
                 may_deny |= rule.effect == RuleEffect::Deny;
             }
@@ -63,17 +68,30 @@ impl RuleSet {
     }
 }
 
+impl PermissionRule {
+    /// Returns true if the rule covers a name, whatever `{name}` stands for.
+    fn matches_without_name(&self, name: ProtectedResource<'_>) -> bool {
+        let fixed = self.names.iter().filter(|pattern| !has_placeholder(pattern));
+        self.names.is_empty()
+            || fixed.map(RuleName::for_anyone).any(|pattern| self.matches_name(pattern, name))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use macula_core::identity::{Keypair, NodeId};
 
-    use super::Verdict;
+    use super::{ProvedSubject, Verdict};
     use crate::access::{Action, PermissionRule, ProtectedResource, RuleEffect, RuleSet};
 
     const RELAY: ProtectedResource<'static> = ProtectedResource::Dotted("macula.relay");
 
     fn node(number: u8) -> NodeId {
         Keypair::from_seed([number; 32]).node_id()
+    }
+
+    fn unnamed(roles: &[&str]) -> ProvedSubject {
+        ProvedSubject { roles: roles.iter().map(|role| (*role).to_owned()).collect(), name: None }
     }
 
     fn rule(effect: RuleEffect, actions: &[Action], role: &str, name: &str) -> PermissionRule {
@@ -97,9 +115,7 @@ mod tests {
             ],
         };
         let judge = |number, roles: Option<&[&str]>| {
-            let roles: Option<Vec<String>> =
-                roles.map(|roles| roles.iter().map(|role| (*role).to_owned()).collect());
-            rules.verdict(node(number), roles.as_deref(), Action::Advertise, RELAY)
+            rules.verdict(node(number), roles.map(unnamed).as_ref(), Action::Advertise, RELAY)
         };
         assert_eq!(judge(7, None), Verdict::Denied("denied by rule 1".to_owned()));
         assert_eq!(judge(1, None), Verdict::Unknown);
@@ -119,7 +135,7 @@ mod tests {
             ],
         });
         for rules in closed {
-            let judge = |action, name| rules.verdict(node(1), Some(&[]), action, name);
+            let judge = |action, name| rules.verdict(node(1), Some(&unnamed(&[])), action, name);
             assert_eq!(judge(Action::Advertise, RELAY), Verdict::Allowed);
             let name = ProtectedResource::Dotted("bank.rates");
             assert_eq!(judge(Action::Store, name), Verdict::Allowed);
@@ -129,7 +145,7 @@ mod tests {
             rules: vec![rule(RuleEffect::Deny, &[Action::Store], "", "")],
         };
         let name = ProtectedResource::Dotted("bank.rates");
-        let denied = rules.verdict(node(1), Some(&[]), Action::Store, name);
+        let denied = rules.verdict(node(1), Some(&unnamed(&[])), Action::Store, name);
         assert_eq!(denied, Verdict::Denied("denied by rule 1".to_owned()));
     }
 }

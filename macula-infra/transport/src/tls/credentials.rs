@@ -431,6 +431,13 @@ impl Credentials {
         self.0.state.load().own.name.clone()
     }
 
+    /// Calls a function with the roles and the name of this node, both from the same certificate.
+    #[doc(hidden)]
+    pub fn with_own_subject<T>(&self, read: impl FnOnce(&[String], Option<&str>) -> T) -> T {
+        let own = &self.0.state.load().own;
+        read(&own.roles, own.name.as_deref())
+    }
+
     /// Returns the conditions that the health check of this node shows.
     pub fn conditions(&self) -> &ConditionSet {
         &self.0.conditions

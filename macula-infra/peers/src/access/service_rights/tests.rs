@@ -231,7 +231,7 @@ fn unauthenticated_peer_may_use_no_service_of_macula() {
     let access = access(false, &[], RuleSet::default());
     let node = Keypair::from_seed([2; 32]).node_id();
     let may = |is_trusted, path| {
-        let principal = Principal { node, roles: &[], realm: [0; 32], is_trusted };
+        let principal = Principal { node, roles: &[], name: None, realm: [0; 32], is_trusted };
         access.authorize(principal, Action::Call, ProtectedResource::Path(path)).is_ok()
     };
     for path in ["macula/kv", "macula/raft/change", "macula/crdt", "macula"] {

@@ -4,6 +4,8 @@ use macula_core::network::PartPath;
 use macula_core::topic::{Pattern, Topic};
 use proptest::prelude::*;
 
+use crate::access::principal::Requester;
+use crate::access::rule_name::NameBinding;
 use crate::access::{Action, PermissionRule, ProtectedResource, RuleEffect, RuleSet};
 
 fn rule(effect: RuleEffect, name: &str) -> PermissionRule {
@@ -21,13 +23,17 @@ fn allowing(name: &str) -> RuleSet {
 }
 
 fn allows(rules: &RuleSet, action: Action, name: ProtectedResource<'_>) -> bool {
-    rules.decide(None, &[], action, name).is_ok()
+    rules.decide(Requester::token(&[]), action, name).is_ok()
 }
 
 fn allows_key(rules: &RuleSet, key: &str) -> bool {
     let path = PartPath::One(key.as_bytes());
     let name = format!("macula.kv.{}", path.dotted());
-    rules.decide_among(None, &[], |rule| rule.matches_path("macula.kv", path, &name)).is_ok()
+    rules
+        .decide_among(Requester::token(&[]), |rule| {
+            rule.matches_path(NameBinding::Unnamed, "macula.kv", path, &name)
+        })
+        .is_ok()
 }
 
 /// Returns the decisions about a name as an actor, as a procedure and as a key, for the rules that `rules_for` makes of a pattern.
@@ -104,7 +110,8 @@ fn topic_that_a_wildcard_would_expose_cannot_be_published() {
             ..rule(RuleEffect::Deny, denied)
         };
         let rules = RuleSet { default: RuleEffect::Allow, rules: vec![rule] };
-        let decided = rules.decide(None, &[], Action::Publish, ProtectedResource::Dotted(topic));
+        let decided =
+            rules.decide(Requester::token(&[]), Action::Publish, ProtectedResource::Dotted(topic));
         decided.map_err(|reason| reason.to_string())
     };
 

@@ -450,7 +450,17 @@ pub fn crl_to_pem(der: &[u8]) -> String {
 ///
 /// [`MalformedCertificate`] if a list is truncated or damaged, or there is none.
 pub fn crl_from_pem(text: &str) -> Result<Vec<Vec<u8>>, MalformedCertificate> {
-    read_pem(text, CRL_LABEL, "revocation list")
+    const WHAT: &str = "revocation list";
+    let lists = read_pem(text, CRL_LABEL, WHAT)?;
+
+    // The parser takes a zeroed list, or the first bytes of one, for a comment. Its certificates would be accepted again.
+    let last_line = text.trim_end().lines().next_back().unwrap_or_default();
+    let is_cut_off = "-----BEGIN".starts_with(last_line.trim_start());
+    if is_cut_off || text.contains('\0') {
+        let whole = lists.len();
+        return Err(MalformedCertificate::Damaged { what: WHAT, begun: whole + 1, whole });
+    }
+    Ok(lists)
 }
 
 /// Signer of certificates and lists. The library gets signatures, and no copy of the key.

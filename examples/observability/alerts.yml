@@ -82,12 +82,12 @@ groups:
           summary: "{{ $labels.instance }} stays out of service: {{ $labels.kind }}"
           action: "`macula status` on that machine shows the reason and the remedy."
       - alert: MaculaCertificateInvalid
-        expr: macula_node_finding{kind=~"certificate_expired|certificate_refused"} == 1
+        expr: macula_node_finding{kind=~"identity_damaged|certificate_expired|certificate_refused"} == 1
         for: 0s
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} is refused by other nodes: {{ $labels.kind }}"
-          action: "Check its clock. `macula status` on that machine says whether to renew the certificate or to replace the node. Do not recover the cluster."
+          action: "Check its clock. `macula status` on that machine says whether to restore a file, to renew the certificate or to replace the node. Do not recover the cluster."
       - alert: MaculaCertificateNeedsRenewal
         expr: macula_node_finding{kind=~"certificate_expiring|admin_certificate_expiring|reload_failed"} == 1
         for: 10m

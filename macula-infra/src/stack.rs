@@ -437,9 +437,7 @@ fn enrolment_handle(
     discovery: &Discovery,
     options: &ServiceOptions,
 ) -> Enrolment {
-    if let Some(path) = &options.enrolment_files.lists {
-        enrolment::restore_lists(credentials, path);
-    }
+    enrolment::SavedLists::read(options.enrolment_files.lists.as_deref()).restore(credentials);
     Enrolment::new(EnrolmentParts {
         credentials: credentials.clone(),
         membership: membership.clone(),

@@ -1,6 +1,7 @@
 //! Identity of a node and its trust in peers: from the files of a directory, or generated.
 
 mod compat;
+pub(crate) mod damage;
 mod enrol;
 
 use std::collections::BTreeSet;
@@ -59,6 +60,9 @@ pub const REALM_KEY: &str = "realm.key";
 /// The file of the realm's revocation lists, if there is one.
 #[doc(hidden)]
 pub const REVOKED: &str = "revoked.pem";
+
+/// Realm of nodes whose configuration and files name none.
+pub(crate) const DEFAULT_REALM: &str = "default";
 
 /// Validity of generated certificates.
 const EPHEMERAL_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -150,6 +154,9 @@ pub enum Error {
         /// Path of the realm's certificates.
         path: PathBuf,
     },
+    /// The node has started with a damaged file, and cannot take the repaired one while it runs.
+    #[error("the files are repaired, but the running node cannot take them: restart the node")]
+    RestartRequired,
     /// Key, certificate and trust settings do not match.
     #[error(transparent)]
     Incomplete(#[from] IncompleteCredentials),

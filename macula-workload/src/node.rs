@@ -12,6 +12,7 @@ pub(crate) mod harness;
 mod issuer_records;
 mod notices;
 mod operation;
+mod quarantine;
 mod reload;
 mod run;
 mod runtime;
@@ -72,6 +73,7 @@ use tokio::sync::{Mutex, OnceCell, broadcast};
 use tokio::task::JoinSet;
 
 use crate::config::{self, Config};
+use crate::identity::DEFAULT_REALM;
 
 pub use builder::Builder;
 #[doc(hidden)]
@@ -82,6 +84,7 @@ pub use macula_core::stopping::{DrainHold, DrainSignal};
 #[doc(inline)]
 pub use macula_workload_operations::drain::{CancelDrainError, Drained};
 use operation::AdminInterfaces;
+use quarantine::Quarantine;
 use reload::{CertificateFiles, ReloadedTree, Reloader};
 use runtime::{NodeRuntime, RuntimeLease};
 use saved::{CountersSaver, RoutingTableSaver};
@@ -95,9 +98,6 @@ pub use voter::UnusedVoterFiles;
 #[doc(hidden)]
 #[expect(deprecated, reason = "programs may still use the released names")]
 pub use self::compat::declared_tree;
-
-/// Realm of nodes without a configured one.
-const REALM: &str = "default";
 
 impl Builder {
     /// Starts the node, and waits until all of its tree is up.
@@ -116,19 +116,18 @@ impl Builder {
 
     /// Starts the node on the current runtime, which is that of `lease` if the node has one.
     async fn started(self, lease: Option<Arc<RuntimeLease>>) -> Result<Node, Error> {
+        let is_service = self.is_service();
         let Self { config, workloads, kinds, credentials, counters, simulation, .. } = self;
         let reader = self.reader.or(self.folder_reader);
         let detector = blocking_detector(simulation.is_some())?;
-        let config = Arc::new(config);
+        let configured = Arc::new(config);
         let hangups = simulation.is_none().then(Hangups::from_now);
 
-        let certificates = CertificateFiles::new(&config, credentials.is_some());
-        let (credentials, lock) = open_identity(&config, credentials)?;
+        let OpenIdentity { credentials, mut certificates, lock, quarantine } =
+            open_identity(&configured, credentials, is_service)?;
         // After the lock: no other process uses the files.
-        if !self.ignores_voter_files {
-            voter::check_files(&config)?;
-        }
-        operation::prepare_data_folder(&config)?;
+        prepare_files(&configured, self.ignores_voter_files)?;
+        let config = quarantine::restrict(quarantine.as_ref(), &configured);
 
         let counters = counters.unwrap_or_else(|| stored_counters(&config));
         let seed = simulation.as_ref().map(|simulation| simulation.seed);
@@ -152,6 +151,8 @@ impl Builder {
 
         let TierTree { root, infrastructure, platform, entities, job_seed, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
+        certificates.quarantine =
+            quarantine.inspect(|it| it.begin(&configured, &platform, admin.reported()));
         let mesh = &infrastructure.mesh;
         connect_audit(&config, mesh.access().audit(), &platform);
         let jobs = entities::connect_runtimes(&entities, mesh, lease.as_deref(), job_seed);
@@ -172,7 +173,7 @@ impl Builder {
         notices::start(&config, mesh.access(), awaited, || root.events());
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
         let tree = reloaded_tree(declared, &root, &context);
-        let reloader = Arc::new(admin.reloader(mesh, &config, reader, certificates, tree));
+        let reloader = Arc::new(admin.reloader(mesh, &configured, reader, certificates, tree));
         reloader.load_issuer();
         // A simulated node has neither signals nor disks.
         let tasks = hangups
@@ -237,7 +238,7 @@ fn discovery(config: &Config) -> Result<Discovery, Error> {
         None => config.tls.realm_name()?,
     };
     Ok(Discovery {
-        realm: realm.unwrap_or_else(|| REALM.to_owned()),
+        realm: realm.unwrap_or_else(|| DEFAULT_REALM.to_owned()),
         name: (config.node.name != config::NodeSection::default().name)
             .then(|| config.node.name.as_str().into()),
         role: config.mesh.role,
@@ -290,15 +291,39 @@ fn reloaded_tree(
     ReloadedTree { declared, of_any_node: tree_spec, running: root.observer(), settings }
 }
 
-/// Returns the credentials that the program has given, or else those of the configuration with the lock of their files.
+/// Identity with which a node starts.
+struct OpenIdentity {
+    credentials: Credentials,
+    certificates: CertificateFiles,
+    /// Lock of the files, if the credentials are those of the configuration.
+    lock: Option<crate::identity::Lock>,
+    quarantine: Option<Quarantine>,
+}
+
+/// Returns the credentials that the program has given, or else those of the configuration.
+///
+/// Only a service starts with damaged files. A command that uses the identity for one request has nothing to do alone.
 fn open_identity(
     config: &Config,
     credentials: Option<Credentials>,
-) -> Result<(Credentials, Option<crate::identity::Lock>), Error> {
-    Ok(match credentials {
-        Some(credentials) => (credentials, None),
-        None => (config.tls.credentials()?, config.tls.lock()?),
-    })
+    is_service: bool,
+) -> Result<OpenIdentity, Error> {
+    let certificates = CertificateFiles::new(config, credentials.is_some());
+    if let Some(credentials) = credentials {
+        return Ok(OpenIdentity { credentials, certificates, lock: None, quarantine: None });
+    }
+
+    let (credentials, quarantine) =
+        if is_service { quarantine::open(config)? } else { (config.tls.credentials()?, None) };
+    Ok(OpenIdentity { credentials, certificates, lock: config.tls.lock()?, quarantine })
+}
+
+/// Checks the files of a voter, and prepares the data folder.
+fn prepare_files(config: &Config, ignores_voter_files: bool) -> Result<(), Error> {
+    if !ignores_voter_files {
+        voter::check_files(config)?;
+    }
+    operation::prepare_data_folder(config)
 }
 
 fn stored_counters(config: &Config) -> Counters {

@@ -23,7 +23,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::config::Config;
 use crate::error::Error;
-use crate::files::EnrolmentFiles;
+use crate::files::{EnrolmentFiles, SavedLists};
 use crate::issuer::{IssuerAuthority, Requester};
 use crate::proto::Input;
 use crate::registry::{IssuerRegistry, RecordStore};
@@ -83,7 +83,7 @@ pub(crate) struct Shared {
 }
 
 impl Enrolment {
-    /// Creates the enrolment of a node, whose credentials have the [saved lists](crate::restore_lists) already.
+    /// Creates the enrolment of a node, whose credentials have the [saved lists](SavedLists) already.
     #[must_use]
     pub fn new(parts: EnrolmentParts) -> Self {
         let saved_lists = parts.credentials.revocations().numbers();
@@ -120,6 +120,12 @@ impl Enrolment {
     pub fn disconnect(&self) {
         *self.0.pool.write() = None;
         *self.0.store.write() = None;
+    }
+
+    /// Reads the file of the revocation lists.
+    #[must_use]
+    pub fn saved_lists(&self) -> SavedLists {
+        SavedLists::read(self.0.parts.files.lists.as_deref())
     }
 
     /// Makes this node an issuer by a certificate of its realm, or ends that with `None`.

@@ -38,22 +38,37 @@ async fn write(path: Option<PathBuf>, bytes: Vec<u8>) -> Result<(), Error> {
     written.map_err(|error| Error::File(error.to_string()))
 }
 
-/// Puts the saved lists into effect. Call this before the node connects.
-///
-/// The file has only copies of what the mesh has. So a damaged file is logged, and the first peer replaces it.
-pub fn restore_lists(credentials: &Credentials, path: &Path) {
-    let saved = match std::fs::read(path) {
-        Ok(bytes) => decode::<Vec<SignedList>>(&bytes).map_err(|error| error.to_string()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
-        Err(error) => Err(error.to_string()),
-    };
+/// Revocation lists from the file of a node.
+#[derive(Debug, Default)]
+pub struct SavedLists(Vec<SignedList>);
 
-    match saved {
-        // The node may have a newer list in its own files, or no longer trust the signer.
-        Ok(lists) => lists.into_iter().for_each(|list| drop(credentials.add_list(list))),
-        Err(error) => tracing::warn!(
-            path = %path.display(), %error,
-            "cannot read the saved revocation lists; the node gets them again from its first peer"
-        ),
+impl SavedLists {
+    /// Reads the file, if there is one.
+    ///
+    /// The file has only copies of what the mesh has. So a damaged file is logged, and the first peer replaces it.
+    #[must_use]
+    pub fn read(path: Option<&Path>) -> Self {
+        let Some(path) = path else { return Self::default() };
+        let saved = match std::fs::read(path) {
+            Ok(bytes) => decode(&bytes).map_err(|error| error.to_string()),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) => Err(error.to_string()),
+        };
+
+        Self(saved.unwrap_or_else(|error| {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "cannot read the saved revocation lists; the node gets them again from its first peer"
+            );
+            Vec::new()
+        }))
+    }
+
+    /// Puts the lists into effect. Call this before the node connects.
+    pub fn restore(self, credentials: &Credentials) {
+        for list in self.0 {
+            // The node may have a newer list in its own files, or no longer trust the signer.
+            drop(credentials.add_list(list));
+        }
     }
 }

@@ -35,7 +35,7 @@ pub use applicant::{Enrolled, enrol};
 pub use client::{Enrolment, EnrolmentParts};
 pub use config::Config;
 pub use error::Error;
-pub use files::{EnrolmentFiles, restore_lists};
+pub use files::{EnrolmentFiles, SavedLists};
 pub use macula_infra_transport::tls::{HeldList, ListId, ListRefusal, SignedList};
 pub use operator::{
     CertificateState, CertifiedNode, Invitation, IssuedCertificates, OpenInvitation,

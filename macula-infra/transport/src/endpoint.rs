@@ -29,7 +29,7 @@ use shared::Shared;
 pub use tcp::TcpFallback;
 
 use super::admission::ConnectionCounters;
-use super::applicant;
+use super::application;
 use super::config::Config;
 use super::connection::Connection;
 use super::connection_ids::IdKey;
@@ -82,7 +82,7 @@ impl Endpoint {
             id_key: IdKey::new(me.credentials.keypair()),
             direct: ConnectionCounters::new(config.admission.clone()),
             relayed: ConnectionCounters::new(config.admission.clone()),
-            applicants: applicant::counters(&config.admission),
+            applicants: application::counters(&config.admission),
             me,
             config,
             sockets,

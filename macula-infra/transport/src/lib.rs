@@ -14,6 +14,7 @@ mod actor;
 mod admission;
 #[doc(hidden)]
 pub mod applicant;
+mod application;
 #[doc(hidden)]
 pub mod audit;
 mod clock;

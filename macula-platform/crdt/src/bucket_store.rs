@@ -95,6 +95,13 @@ impl InitialBuckets {
     }
 }
 
+/// Buckets that the node refuses to open.
+struct WithheldBuckets {
+    /// Names of the buckets; `*` stands for all.
+    names: Vec<String>,
+    reason: &'static str,
+}
+
 struct Shared {
     settings: ReplicationConfig,
     kinds: Arc<Kinds>,
@@ -109,6 +116,7 @@ struct Shared {
     /// Start number with which buckets are opened.
     start: AtomicU64,
     initial: InitialBuckets,
+    withheld: OnceLock<WithheldBuckets>,
     /// File of the members, if the node has one. Locked by threads that may block.
     members_file: OnceLock<Mutex<MembersFile>>,
     /// Members from before the start, of the buckets that are not open yet.
@@ -187,6 +195,7 @@ impl BucketStore {
             mesh_update: Mutex::default(),
             start: AtomicU64::new(origin.new_life),
             initial: InitialBuckets::new(initial),
+            withheld: OnceLock::new(),
             members_file: OnceLock::new(),
             remembered: Mutex::default(),
             is_stopping: AtomicBool::new(false),
@@ -223,6 +232,11 @@ impl BucketStore {
         let file = MembersFile::open(path);
         self.0.remembered.lock().clone_from(&file.saved);
         drop(self.0.members_file.set(Mutex::new(file)));
+    }
+
+    /// Refuses to open these buckets from now on. Only the first call has an effect.
+    pub(super) fn withhold(&self, names: Vec<String>, reason: &'static str) {
+        drop(self.0.withheld.set(WithheldBuckets { names, reason }));
     }
 
     pub(super) fn disk_failure(&self) -> Option<String> {
@@ -302,6 +316,12 @@ impl BucketStore {
         check_name(name)?;
         if self.is_stopping() {
             return Err(UpdateFailure::Leaving.into());
+        }
+
+        if let Some(WithheldBuckets { names, reason }) = self.0.withheld.get()
+            && names.iter().any(|withheld| withheld == "*" || **withheld == **name)
+        {
+            return Err(Error::closed(name, reason));
         }
 
         if !self.0.settings.is_durable(name) {

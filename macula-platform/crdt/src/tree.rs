@@ -61,6 +61,12 @@ impl Replicator {
         self.crdts.0.remember_members_in(path);
     }
 
+    /// Refuses each use of some buckets with a reason; `*` stands for all. Call this before the start.
+    #[doc(hidden)]
+    pub fn withhold(&self, buckets: Vec<String>, reason: &'static str) {
+        self.crdts.0.withhold(buckets, reason);
+    }
+
     /// Reports evictions of members to the audit of this node. The origin of an eviction is the
     /// node that has reported it to this one, and may only have forwarded it.
     pub fn report_changes_to(&self, node: NodeId, audit: Arc<dyn ChangeRecorder>) {

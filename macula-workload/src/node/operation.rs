@@ -55,6 +55,10 @@ impl AdminInterfaces {
         }
     }
 
+    pub(super) const fn reported(&self) -> &ReportedFindings {
+        &self.reported
+    }
+
     /// Returns the actors of the admin socket and the admin endpoint.
     pub(super) fn workers(&self, config: &Config) -> Result<Vec<ChildSpec>, Error> {
         let mut children = Vec::new();

@@ -15,6 +15,7 @@ use macula_workload_operations::health::{self, FindingKind, NodeFinding, Reporte
 use parking_lot::Mutex;
 
 use super::error::Error;
+use super::quarantine::{self, Quarantine};
 use super::signals::Hangups;
 use crate::config::{self, Config, Tls};
 use crate::identity::ISSUER_CERTIFICATE;
@@ -112,6 +113,8 @@ pub(super) struct CertificateFiles {
     identity: WatchedFiles,
     issuer: WatchedFiles,
     endpoint: WatchedFiles,
+    /// Present from a start with damaged files until the identity is loaded.
+    pub(super) quarantine: Option<Quarantine>,
 }
 
 impl CertificateFiles {
@@ -124,6 +127,7 @@ impl CertificateFiles {
             issuer: issuer_file(tls.as_ref()),
             endpoint: WatchedFiles::new("the admin endpoint's certificate", endpoint),
             tls,
+            quarantine: None,
         }
     }
 
@@ -238,7 +242,7 @@ impl Reloader {
         if let Some(current) = &mut files.tls {
             let tls = config.map_or(&*current, |config| &config.tls).clone();
             let loaded = identity_files(Some(&tls));
-            tls.reload(self.mesh.credentials())?;
+            quarantine::reload(&mut files.quarantine, &tls, &self.mesh)?;
             if tls.directory != current.directory {
                 // The next comparison loads the new folder's file, or finds that it has none.
                 files.issuer.paths = tls.issuer_file().into_iter().collect();
@@ -270,7 +274,10 @@ impl Reloader {
     }
 
     fn load_changed_issuer(&self, files: &mut CertificateFiles) {
-        let CertificateFiles { tls: Some(tls), issuer, .. } = files else { return };
+        // A node in quarantine does not trust the realm that has signed the file.
+        let CertificateFiles { tls: Some(tls), issuer, quarantine: None, .. } = files else {
+            return;
+        };
         issuer.load_if_changed(|| {
             let certificate = tls.read_issuer().map_err(|error| error.to_string())?;
             let set = self.mesh.enrolment().set_issuer(certificate);
@@ -280,9 +287,9 @@ impl Reloader {
 
     fn load_changed_files(&self) {
         let mut files = self.files.lock();
-        let CertificateFiles { tls, identity, endpoint, .. } = &mut *files;
+        let CertificateFiles { tls, identity, endpoint, quarantine, .. } = &mut *files;
         if let Some(tls) = tls {
-            identity.load_if_changed(|| tls.reload(self.mesh.credentials()));
+            identity.load_if_changed(|| quarantine::reload(quarantine, tls, &self.mesh));
         }
         if let Some(certificate) = &self.endpoint {
             endpoint.load_if_changed(|| certificate.load());
@@ -296,6 +303,7 @@ impl Reloader {
         files.identity.report(&self.reported);
         files.issuer.report(&self.reported);
         files.endpoint.report(&self.reported);
+        quarantine::report(files.quarantine.as_ref(), &self.reported);
 
         let until = self.endpoint.as_ref().and_then(EndpointCertificate::valid_until);
         let now = self.mesh.credentials().now();

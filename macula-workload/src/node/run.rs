@@ -86,9 +86,13 @@ impl Builder {
         }
     }
 
+    /// Returns true if the node is the long-running node of its process.
+    pub(super) const fn is_service(&self) -> bool {
+        self.handles_signals || self.folder_reader.is_some()
+    }
+
     async fn start_on_runtime(self) -> Result<Node, Error> {
-        let is_service = self.handles_signals || self.folder_reader.is_some();
-        let has_real_time = self.simulation.is_none() && can_isolate(is_service);
+        let has_real_time = self.simulation.is_none() && can_isolate(self.is_service());
         let is_isolated = self.config.runtime.isolated && has_real_time;
         let lease = is_isolated.then(RuntimeLease::acquire).transpose().map_err(Error::Threads)?;
         let runtime = NodeRuntime::new(lease.as_ref());
@@ -168,6 +172,9 @@ impl Node {
     ///
     /// From this call on the process [handles signals](Builder::handle_signals). A program that handles them itself
     /// starts its node with [`Builder::folder`] instead.
+    ///
+    /// If a file of its identity is empty, cut off or overwritten, the node starts without peers, and its
+    /// [health](Self::health) names the file.
     ///
     /// The node writes its log with `tracing`. To see the log, call `telemetry::start_log` first. Metrics
     /// are [recorded](telemetry::install), unless the program has a recorder.

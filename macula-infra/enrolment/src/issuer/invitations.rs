@@ -176,7 +176,7 @@ fn check_terms(terms: &InvitationTerms, valid_for_s: u64) -> Result<(), Error> {
     let longest = node_name(&terms.name, terms.is_for_group(), terms.token);
     check_node_name(&terms.name).map_err(Error::invalid)?;
     check_node_name(&longest)
-        .map_err(|_long| Error::invalid("the name of a group has at most 55 characters"))?;
+        .map_err(|_long| Error::invalid("the name of a group has at most 53 characters"))?;
     for role in &terms.roles {
         check_name(role).map_err(Error::invalid)?;
     }

@@ -54,7 +54,7 @@ async fn group_token_enrols_exactly_its_count_at_concurrent_issuers() {
     let names: Vec<String> =
         results.iter().flatten().map(|chain| subject(chain).name.unwrap()).collect();
     assert_eq!(names.len(), 5, "{results:?}");
-    assert!(names.iter().all(|name| name.starts_with("worker-") && name.len() == 15), "{names:?}");
+    assert!(names.iter().all(|name| name.starts_with("worker-") && name.len() == 17), "{names:?}");
     assert!(
         results.iter().all(|result| matches!(result, Ok(_) | Err(Error::TokenUsed))),
         "{results:?}"

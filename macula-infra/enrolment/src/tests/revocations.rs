@@ -11,8 +11,7 @@ use macula_infra_transport::tls::PeerVerifyError;
 use super::{TestRealm, enrolled, id, key, renew, share_lists, update_list, wire};
 use crate::wire::WireChain;
 use crate::{
-    CertificateState, Enrolment, EnrolmentFiles, Error, ListId, ListRefusal, SignedList,
-    restore_lists,
+    CertificateState, Enrolment, EnrolmentFiles, Error, ListId, ListRefusal, SavedLists, SignedList,
 };
 
 fn is_revoked_at(member: &Enrolment, chain: &WireChain) -> bool {
@@ -182,7 +181,7 @@ async fn saved_lists_are_in_effect_after_a_restart() {
     let files = EnrolmentFiles { certificate: None, lists: Some(path.clone()) };
     files.save_lists(&issuer.0.credentials().revocations()).await.unwrap();
     let restarted = realm.member(3, &[]);
-    restore_lists(restarted.0.credentials(), &path);
+    SavedLists::read(Some(&path)).restore(restarted.0.credentials());
     std::fs::remove_file(&path).unwrap();
     assert!(is_revoked_at(&restarted, &chain));
 }

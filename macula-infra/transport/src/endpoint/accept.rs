@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use super::Shared;
 use super::binding::{Binding, BoundNetwork};
 use crate::admission::{ConnectionCounters, ConnectionPermit, HelloGuard};
-use crate::applicant;
+use crate::application;
 use crate::close::CloseCode;
 use crate::handshake;
 use crate::path::ConnectionPath;
@@ -51,14 +51,14 @@ impl Acceptor {
         let mut path = ConnectionPath { is_punched, ..binding.path_to(address) };
         close_with_tunnel(&binding, address, &quic, &mut path);
 
-        if let Some(handler) = applicant::handler_of(&quic, &self.shared.me.credentials) {
+        if let Some(handler) = application::handler_of(&quic, &self.shared.me.credentials) {
             // The limit of applicants takes the place of the limits of members, so that strangers use up none of these.
             let Some(admitted) = self.shared.applicants.begin_hello(address.ip()) else {
                 return quic.close(CloseCode::Overloaded.to_quic());
             };
             let node = self.shared.me.credentials.node();
             handshakes.spawn(async move {
-                applicant::serve(quic, node, &*handler).await;
+                application::serve(quic, node, &*handler).await;
                 drop((admitted, path));
             });
             return;

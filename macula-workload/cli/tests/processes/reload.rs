@@ -75,3 +75,25 @@ fn node_reloads_pins_on_sighup() {
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused.stdout));
     a.stop();
 }
+
+#[test]
+fn node_runs_with_damaged_certificate_and_becomes_ready_after_its_repair() {
+    let folders = Folders::new("damaged");
+    let (a, b) = (folders.init("a", None), folders.init("b", Some("a")));
+    let a = Running::start(&folders, "a", a);
+    let certificate = folders.path.join("b/node.pem");
+    let good = std::fs::read(&certificate).unwrap();
+    std::fs::write(&certificate, "").unwrap();
+
+    let seeds = format!("mesh.seeds={}", a.address);
+    let b = Running::start_with(&folders, "b", b, &[&seeds]);
+    let status = || super::harness::run(&folders, "b", &["status"]);
+    let damaged = status();
+    assert_eq!(damaged.status.code(), Some(1));
+    assert!(text(&damaged.stdout).contains("node.pem from a backup"), "{damaged:?}");
+
+    std::fs::write(&certificate, good).unwrap();
+    super::harness::until("the node is ready", || status().status.success());
+    b.stop();
+    a.stop();
+}

@@ -74,7 +74,10 @@ impl Health {
             of_kinds.flat_map(|of_kind| of_kind.iter().take(PER_KIND_MAX)).cloned().collect();
 
         let is_refused = findings.iter().any(|finding| {
-            matches!(finding.kind, Kind::CertificateExpired | Kind::CertificateRefused)
+            matches!(
+                finding.kind,
+                Kind::IdentityDamaged | Kind::CertificateExpired | Kind::CertificateRefused
+            )
         });
         let has_refusal = findings.iter().any(|finding| {
             matches!(

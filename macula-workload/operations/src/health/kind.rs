@@ -57,6 +57,8 @@ kinds! {
         Starting = "starting", "node", "wait; if the state lasts, read the log of the node";
         /// The node is drained.
         Draining = "draining", "node", "stop the node, or undo the drain with `macula drain --cancel`";
+        /// The node has started with a damaged key, certificate or revocation list, and has no peers.
+        IdentityDamaged = "identity_damaged", "identity", "restore the file, and restart the node";
         /// A certificate that the node presents has expired.
         CertificateExpired = "certificate_expired", "identity",
             "if that date is still to come, set the clock of this machine; otherwise start an issuer, or renew the certificate: `macula identity rotate --dir DIR --authority REALM_DIR`";

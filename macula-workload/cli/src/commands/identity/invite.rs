@@ -21,7 +21,7 @@ pub(in crate::commands) struct InviteArgs {
     /// Role of the node. Repeat the option for several roles.
     #[arg(long = "role", value_name = "ROLE", value_parser = name)]
     roles: Vec<String>,
-    /// Number of nodes that may enrol. With more than one, each is called NAME-xxxxxxxx, by the beginning of its id.
+    /// Number of nodes that may enrol. With more than one, each is called NAME-xxxxxxxxxx, by the beginning of its id.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     count: u32,
     /// Time in which the token has to be used.

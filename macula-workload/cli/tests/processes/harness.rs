@@ -5,10 +5,10 @@ mod polling;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{BufRead as _, BufReader};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, Output, Stdio};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
@@ -332,8 +332,8 @@ pub(crate) fn coverage_variable() -> Option<(&'static str, std::ffi::OsString)> 
 
 /// Returns a free address on loopback. It has a host of its own, so that no other socket takes it during a restart.
 pub(crate) fn free_address() -> String {
-    static HOSTS: AtomicUsize = AtomicUsize::new(100);
-    let host = HOSTS.fetch_add(1, Ordering::Relaxed);
-    let listener = TcpListener::bind(format!("127.0.0.{host}:0")).unwrap();
+    static HOSTS: AtomicU32 = AtomicU32::new(Ipv4Addr::new(127, 0, 0, 100).to_bits());
+    let host = Ipv4Addr::from_bits(HOSTS.fetch_add(1, Ordering::Relaxed));
+    let listener = TcpListener::bind((host, 0)).unwrap();
     listener.local_addr().unwrap().to_string()
 }

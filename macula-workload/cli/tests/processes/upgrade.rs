@@ -4,6 +4,7 @@
 //! `MACULA_OLDER` need that of release 0.3.0.
 
 mod collections;
+mod enrolment;
 mod jobs;
 mod outdated;
 mod program;
@@ -151,7 +152,7 @@ impl MixedCluster<'_> {
 }
 
 /// Sets a flag when it is dropped, also by a failed assertion.
-struct SetOnDrop<'a>(&'a AtomicBool);
+pub(crate) struct SetOnDrop<'a>(pub(crate) &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {

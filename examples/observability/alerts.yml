@@ -51,6 +51,7 @@ groups:
           summary: "{{ $labels.instance }} takes {{ $value | humanizeDuration }} to store a log entry"
           action: "Stop the node, and move `consensus.folder` with its files to a faster disk: leaders with slow disks lose their leadership."
       - alert: MaculaCertificateEndsSoon
+        # With an enrolment.certificate_lifetime below a week, use a third of that lifetime.
         expr: time() - macula_certificate_expiry_timestamp_seconds{certificate!="realm"} > -3 * 86400
         labels: { severity: critical }
         annotations:
@@ -95,6 +96,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} needs a new certificate file: {{ $labels.kind }}"
           action: "`macula status` on that machine names the file and the date. The node loads a renewed file by itself."
+      - alert: MaculaCertificateRenewalFailing
+        expr: macula_node_finding{kind="certificate_renewal_failing"} == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot renew its certificate"
+          action: "`macula status` on that machine has the reason and the date. `macula identity list` shows the issuers: start one for the roles of the node."
       - alert: MaculaDiskUnusable
         expr: macula_node_finding{kind=~"disk_full|disk_stalled|disk_failing"} == 1
         for: 30s

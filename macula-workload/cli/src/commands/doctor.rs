@@ -218,13 +218,16 @@ fn certificates(context: &CheckContext) -> Vec<Finding> {
         let certificates = match text.and_then(|text| Ok(Certificate::read_pem_bundle(&text)?)) {
             Ok(certificates) => certificates,
             Err(error) => {
-                let advice = "restore the file from a backup, or create a node in a new folder: `macula init DIR --join REALM_DIR`";
+                let advice = "restore the file from a backup, or enrol the node again: `macula init DIR --enrol TOKEN`";
                 findings.push(Finding::error(format!("{}: {error}", path.display()), advice));
                 continue;
             }
         };
 
-        for fields in certificates.iter().filter_map(|certificate| certificate.parse().ok()) {
+        // A certificate that renews itself may have a lifetime of less than that minimum.
+        let awaits_renewal = |one: &&Certificate| one.renewal_time().is_some_and(|time| time > now);
+        let unattended = certificates.iter().filter(|one| !awaits_renewal(one));
+        for fields in unattended.filter_map(|certificate| certificate.parse().ok()) {
             let until = fields.validity.not_after;
             if until > now.saturating_add(VALID_MIN) {
                 continue;

@@ -54,6 +54,29 @@ const CASES: &[(&str, &[&str], Answers)] = &[
         &["--dir", "FOLDER/node", "--certificate", "FOLDER/node/node.pem"],
         Nothing,
     ),
+    ("identity delegate", &["--dir", "FOLDER/node"], Nothing),
+    (
+        "identity invite",
+        &["a"],
+        With(
+            r#"{ "token": "HOSTILE", "addresses": ["HOSTILE"], "expires_at_s": 1, "outdated": null }"#,
+        ),
+    ),
+    (
+        "identity list",
+        &[],
+        With(
+            r#"{
+                "nodes": [{
+                    "id": "HOSTILE", "name": "HOSTILE", "roles": ["HOSTILE"], "not_after_s": 1, "state": "valid",
+                    "from_issuer": true, "issuer": true, "member": true, "sole_revocations": 0
+                }],
+                "invitations": [{ "name": "HOSTILE", "roles": ["HOSTILE"], "uses_left": 1, "expires_at_s": 1 }],
+                "store_error": "HOSTILE"
+            }"#,
+        ),
+    ),
+    ("identity crl", &[], With(r#"{ "lists": "HOSTILE" }"#)),
     ("identity move-authority", &["--dir", "FOLDER/node", "--authority", "FOLDER/realm"], Nothing),
     ("run", &["--check", "--set", "HOSTILE"], Nothing),
     ("call", &["HOSTILE", "a", "HOSTILE", "--config", "none"], Nothing),
@@ -330,7 +353,7 @@ fn check(name: &str, printed: &str) {
     assert_eq!(hidden, None, "{name} prints a hidden character: {printed:?}");
     let is_forged = printed.lines().any(|line| line.trim_start().starts_with("forged"));
     // A value alone may have several lines, as in a file.
-    let is_value = ["kv get", "crdt get"].contains(&name);
+    let is_value = ["kv get", "crdt get", "identity crl"].contains(&name);
     assert!(!is_forged || is_value, "{name} prints a false line: {printed}");
     let has_only_numbers =
         ["kv lease grant", "kv lease keep-alive", "kv lease revoke"].contains(&name);

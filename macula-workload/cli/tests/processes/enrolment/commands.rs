@@ -87,6 +87,22 @@ fn limited_issuer_gives_only_its_roles_while_the_other_one_is_away() {
 }
 
 #[test]
+fn short_certificate_is_no_problem_before_its_renewal_and_a_damaged_one_is_issued_again() {
+    let lifetime = "enrolment.certificate_lifetime=1d";
+    let (realm, _founder) = EnrollingRealm::start(Folders::new("enrol-again"), &[lifetime]);
+    let node = realm.add("node", &[]);
+    let shown = text(&run(&realm.folders, "node", &["doctor"]).stdout);
+    assert!(shown.contains("certificates") && !shown.contains("expires"), "{shown}");
+
+    let id = node.node.clone();
+    drop(node);
+    std::fs::write(realm.folders.path.join("node/node.pem"), "").unwrap();
+    let _node = realm.add("node", &[]);
+    assert_eq!(realm.id("node"), id);
+    realm.until_mesh_of(&[FOUNDER, "node"]);
+}
+
+#[test]
 fn certificate_is_rotated_without_the_key_of_its_node() {
     let folders = Folders::new("enrol-keyless");
     let (node, authority, copy) = (folders.at("node"), folders.at(AUTHORITY), folders.at("copy"));

@@ -91,7 +91,7 @@ impl BenchConnections {
         let limits = self.dialler.config().connection_limits();
         let id = ConnId(u64::try_from(self.links.len())?);
         let (link, ends) =
-            PeerConnection::new(id, connection, limits, &self.services, Box::new(|| {}));
+            PeerConnection::new(id, connection, limits, &self.services, Box::new(|_| {}));
         let ended = Box::new(|_: &Arc<PeerConnection>, _| {});
         let worker = macula_infra_peers::link::child(&link, ends, self.gone.clone(), ended);
         self.root.handle().start_child(worker).await?;

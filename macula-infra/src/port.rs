@@ -179,6 +179,7 @@ impl RequestClient for RemotePortClient {
     ) -> BoxedFuture<'a, Option<Bytes>> {
         Box::pin(async move {
             let guard = self.calling.pool.try_acquire(node)?;
+            guard.link().mark_needed();
             let request = PortFrame { to: &self.path, body: request };
             frames::sender_on(guard.link())?.exchange(guard.link(), request, priority).await
         })
@@ -186,6 +187,7 @@ impl RequestClient for RemotePortClient {
 
     fn post_frame(&self, node: NodeId, notice: &[u8]) -> bool {
         let Some(guard) = self.calling.pool.try_acquire(node) else { return false };
+        guard.link().mark_needed();
         let notice = PortFrame { to: &self.path, body: notice };
         frames::sender_on(guard.link()).is_some_and(|sender| sender.post(guard.link(), &notice))
     }

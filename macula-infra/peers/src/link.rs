@@ -10,6 +10,9 @@
 //! Each service declares its frame types, with the [`SenderRight`] that each needs. A frame of a peer without that
 //! right is dropped, and one of an undeclared type is reported as unsupported.
 //!
+//! A node *needs* a peer while calls or messages of a program pass between them, which the services report with
+//! [`PeerConnection::mark_needed`]. All other traffic is *upkeep*: membership, DHT and the sessions of pub/sub.
+//!
 //! Both sides coordinate draining, so that nothing is lost. The closing side sends a goodbye. The
 //! peer completes its operations in flight and reports that it is quiet. Then the first side
 //! closes.
@@ -22,6 +25,8 @@ mod reader;
 mod session;
 
 pub use actor::child;
-pub use connection::{ConnId, ConnectionGuard, ConnectionReceivers, PeerConnection};
+pub use connection::{
+    ConnId, ConnectionEvent, ConnectionGuard, ConnectionReceivers, NEED_TTL, PeerConnection,
+};
 pub use macula_infra_transport::ConnectionLimits;
 pub use session::{ConnectionHandler, ProtocolHandler, ProtocolHandlers, SenderRight, unsupported};

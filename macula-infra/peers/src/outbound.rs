@@ -4,6 +4,9 @@
 //! frame for a connected peer is sent at once. Others wait in a bounded queue for each peer, while
 //! one task dials it. If a frame cannot be sent, its sender is notified once. A sent frame may
 //! still be lost with its connection, so a protocol that needs a response waits for one.
+//!
+//! These dials are [upkeep](crate::link). A protocol that carries the messages of a program also calls
+//! [`Pool::mark_needed`].
 
 mod transfers;
 
@@ -214,7 +217,7 @@ impl FrameSender {
             if let Some(pacer) = &self.pacer {
                 pacer.admit().await;
             }
-            self.pool.link(peer).await
+            self.pool.link_for_upkeep(peer).await
         };
         let linked = tokio::time::timeout(DIAL_TIMEOUT, linking).await;
 

@@ -294,6 +294,9 @@ impl PubSubEffects {
         let frame =
             OutgoingFrame { lane: lane(message), kind, id: session.0, body, content, unsent };
         self.frames.send(&Contact::new(to, []), frame);
+        if message.has_publications() {
+            self.frames.pool().mark_needed(to);
+        }
     }
 
     /// Updates the state and the new events of a subscription, unless it has ended meanwhile.

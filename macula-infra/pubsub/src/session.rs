@@ -104,6 +104,9 @@ impl PubSubLinkHandler {
             );
         }
 
+        if message.has_publications() {
+            link.mark_needed();
+        }
         trace_arrival(&message);
         self.shared.actor.send(Input::Received {
             from: link.node(),

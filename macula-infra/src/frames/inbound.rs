@@ -95,6 +95,7 @@ impl InboundFrames {
 
         let (port, caller) = self.route(link, to)?;
         let response = port.handler.serve_frame(caller, frame.body.slice_ref(body));
+        link.mark_needed();
         let guard = link.acquire_for_peer();
         let open = OpenPortFrame { response, reply_to, guard, _memory: memory };
 

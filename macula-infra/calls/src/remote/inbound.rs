@@ -232,6 +232,9 @@ impl InboundCalls {
 
         let stage = InboundStage::Handling(Arc::downgrade(&call));
         open.insert(id, InboundCallEntry { stage, _guard: link.acquire_for_peer() });
+        drop(open);
+
+        link.mark_needed();
         Ok(call)
     }
 

@@ -173,6 +173,7 @@ impl<'a> OutboundCall<'a> {
         };
 
         let link = guard.link();
+        link.mark_needed();
         let unsupported = || CallError::Unsupported("calls".to_owned());
         let calls = link.session::<Calls>(FIRST_KIND).ok_or_else(unsupported)?;
         let (expected, response) = ExpectedResponse::reply(self.timeout, deadline);

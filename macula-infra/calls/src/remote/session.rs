@@ -197,6 +197,7 @@ impl Calls {
             Err(error) => return self.inbound.refuse(link, id, &error),
         };
 
+        link.mark_needed();
         let confirmation = MonitorConfirmation { incarnation };
         self.inbound.put(link, (MONITORING, HeaderFlags::default(), id), &confirmation, false);
 

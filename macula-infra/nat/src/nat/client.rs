@@ -101,7 +101,7 @@ impl Nat {
                     relay.is_some_and(|relay| relays.carrier_to(relay) == Some(Carrier::Tcp));
                 let reason = self.0.reasons.lock().get(&peer.node).copied();
                 let usual =
-                    if self.0.is_enabled { RelayReason::Punching } else { RelayReason::Disabled };
+                    if self.0.is_enabled { RelayReason::Idle } else { RelayReason::Disabled };
                 PeerPath {
                     kind: if is_tcp { PathKind::RelayedTcp } else { PathKind::RelayedUdp },
                     relay,

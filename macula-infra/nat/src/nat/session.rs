@@ -224,6 +224,10 @@ impl ConnectionHandler for NatConnection {
         }
     }
 
+    fn needed(&self, link: &PeerConnection) {
+        self.nat.0.actor.send(Input::Needed(link.node()));
+    }
+
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
         self.nat.0.relays.lock().remove(&link.id);
     }

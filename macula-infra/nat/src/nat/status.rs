@@ -150,6 +150,8 @@ pub enum RelayReason {
     HandshakeFailed,
     /// The last direct path stopped carrying data.
     Stalled,
+    /// No program has used the connection, so the nodes have not looked for a direct path.
+    Idle,
 }
 
 impl RelayReason {
@@ -167,6 +169,7 @@ impl RelayReason {
             Self::NoResponse => "no_response",
             Self::HandshakeFailed => "handshake_failed",
             Self::Stalled => "stalled",
+            Self::Idle => "idle",
         }
     }
 }
@@ -188,6 +191,7 @@ mod tests {
             (RelayReason::NoResponse, "no_response"),
             (RelayReason::HandshakeFailed, "handshake_failed"),
             (RelayReason::Stalled, "stalled"),
+            (RelayReason::Idle, "idle"),
         ] {
             assert_eq!(reason.name(), name);
         }

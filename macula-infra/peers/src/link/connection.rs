@@ -12,7 +12,7 @@ use macula_core::wire::{HeaderFlags, Limits, MessageKind};
 use macula_infra_transport::lane::{BodyStreams, FrameReader, FrameWriter, Lane};
 use macula_infra_transport::memory::PeerMemory;
 use macula_infra_transport::{
-    CloseCode, Closed, Connection, ConnectionLimits, Goodbye, IncomingStreams, PeerHandle,
+    Carrier, CloseCode, Closed, Connection, ConnectionLimits, Goodbye, IncomingStreams, PeerHandle,
     TWIN_HINT, Twin, kind,
 };
 use parking_lot::Mutex;
@@ -22,6 +22,12 @@ use tokio::sync::{Notify, watch};
 use super::in_flight::InFlightCounter;
 use super::log_limit::PeerLogLimiter;
 use super::session::{ConnectionHandler, ConnectionHandlers, ProtocolHandlers};
+
+/// Time for which a peer counts as needed after a report.
+pub const NEED_TTL: Duration = Duration::from_secs(60);
+
+/// Minimum interval at which a connection reports that its peer is needed, in microseconds.
+const NEED_REPORT_INTERVAL_US: u64 = 10_000_000;
 
 /// Number of a connection, unique in its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,6 +53,8 @@ pub struct PeerConnection {
     created_at: Instant,
     /// Time of the last acquisition, in microseconds since `created_at`.
     last_used_us: AtomicU64,
+    /// Earliest time of the next [`ConnectionEvent::Needed`], in microseconds since `created_at`.
+    need_report_us: AtomicU64,
     /// Notified when draining begins, when a draining link gets quiet, and when the link is closed.
     pub(super) state_changed: Notify,
     draining: watch::Sender<bool>,
@@ -54,13 +62,22 @@ pub struct PeerConnection {
     has_warned: AtomicBool,
     /// Reason of the end. The first one counts.
     closed: Mutex<Option<Closed>>,
-    on_peer_drain: DrainCallback,
+    on_event: EventCallback,
     /// The actor that reads the connection.
     pub(super) actor: OnceLock<Handle<ReadLoopEnded>>,
 }
 
-/// Callback for when the peer begins to drain the connection.
-type DrainCallback = Box<dyn Fn() + Send + Sync>;
+/// Event of a connection that concerns the pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionEvent {
+    /// The peer begins to drain the connection.
+    PeerDrains,
+    /// The connection is relayed, and carries calls or messages of a program.
+    Needed,
+}
+
+/// Callback for the events of a connection.
+type EventCallback = Box<dyn Fn(ConnectionEvent) + Send + Sync>;
 
 /// Message to the actor of a connection: the reading task has ended.
 pub(crate) struct ReadLoopEnded;
@@ -105,7 +122,7 @@ impl PeerConnection {
         connection: Connection,
         limits: ConnectionLimits,
         services: &ProtocolHandlers,
-        on_peer_drain: DrainCallback,
+        on_event: EventCallback,
     ) -> (Arc<Self>, ConnectionReceivers) {
         let (peer, streams, control, control_out) = connection.into_parts();
         // The control lane comes first, and is open.
@@ -125,11 +142,12 @@ impl PeerConnection {
             in_flight: InFlightCounter::default(),
             created_at: TokioClock.now(),
             last_used_us: AtomicU64::new(0),
+            need_report_us: AtomicU64::new(0),
             state_changed: Notify::new(),
             draining: watch::Sender::new(false),
             has_warned: AtomicBool::new(false),
             closed: Mutex::new(None),
-            on_peer_drain,
+            on_event,
             actor: OnceLock::new(),
         });
         link.handlers.open(services, &link);
@@ -231,9 +249,29 @@ impl PeerConnection {
     }
 
     fn mark_used(&self) {
+        self.last_used_us.store(self.age_us(), Ordering::Relaxed);
+    }
+
+    /// Records that the connection carries a call or a message of a program, in either direction.
+    ///
+    /// That is the node's reason to look for a direct path, so only a relayed connection reports it.
+    pub fn mark_needed(&self) {
+        if self.peer.path.carrier != Carrier::Overlay {
+            return;
+        }
+
+        let age_us = self.age_us();
+        let next_us = age_us.saturating_add(NEED_REPORT_INTERVAL_US);
+        let advance = |due_us| (age_us >= due_us).then_some(next_us);
+        if self.need_report_us.try_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok() {
+            (self.on_event)(ConnectionEvent::Needed);
+            self.handlers.needed(self);
+        }
+    }
+
+    fn age_us(&self) -> u64 {
         let age = TokioClock.now().saturating_duration_since(self.created_at);
-        let age_us = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
-        self.last_used_us.store(age_us, Ordering::Relaxed);
+        u64::try_from(age.as_micros()).unwrap_or(u64::MAX)
     }
 
     /// Returns the time of the last acquisition.
@@ -306,7 +344,7 @@ impl PeerConnection {
         let was_draining = self.in_flight.drain();
         if !was_draining {
             self.draining.send_replace(true);
-            (self.on_peer_drain)();
+            (self.on_event)(ConnectionEvent::PeerDrains);
         }
         self.state_changed.notify_one();
     }

@@ -103,6 +103,10 @@ pub trait ConnectionHandler: Any + Send + Sync {
     /// this correlation id.
     fn unsupported(&self, _link: &Arc<PeerConnection>, _kind: MessageKind, _id: u64) {}
 
+    /// Handles the report that a relayed connection carries the traffic of a program. The report is repeated
+    /// every few seconds while that lasts. Must not block.
+    fn needed(&self, _link: &PeerConnection) {}
+
     /// Handles the end of the connection. Called once.
     fn closed(&self, link: &Arc<PeerConnection>, closed: &Closed);
 }
@@ -219,6 +223,12 @@ impl ConnectionHandlers {
     pub(super) fn close(&self, link: &Arc<PeerConnection>, closed: &Closed) {
         for service in self.0.iter().filter_map(OnceLock::get) {
             service.handler.closed(link, closed);
+        }
+    }
+
+    pub(super) fn needed(&self, link: &PeerConnection) {
+        for service in self.0.iter().filter_map(OnceLock::get) {
+            service.handler.needed(link);
         }
     }
 

@@ -42,6 +42,18 @@ enum AddressSource {
     Configured,
 }
 
+/// Addresses of a peer that a dial tries. The scopes differ only for members that use a relay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum DialScope {
+    /// All addresses, because a program needs the peer.
+    All,
+    /// No public address that the member has not verified, which is probably its router. Private addresses only if
+    /// this node has had a peer at one.
+    Upkeep,
+    /// The same with all private addresses, because this node reaches no relay.
+    UpkeepWithoutRelay,
+}
+
 #[derive(Debug, Clone, Copy)]
 struct KnownAddress {
     address: SocketAddr,
@@ -77,12 +89,26 @@ impl PeerAddresses {
     /// Returns true for a public address that a member with a relay has not verified: probably a closed port of its
     /// NAT. Some routers remember a dial to that port, and then give the pings of hole punching another one.
     fn is_closed(&self, known: &KnownAddress) -> bool {
-        if self.cannot_punch || known.is_verified || known.source == Configured {
-            return false;
+        !self.cannot_punch && self.is_router(known)
+    }
+
+    /// Returns true for a public address that a member with a relay has not verified, and that is not configured.
+    fn is_router(&self, known: &KnownAddress) -> bool {
+        let is_open = known.is_verified || known.source == Configured;
+        !is_open && is_public(known.address) && self.uses_relay()
+    }
+
+    fn uses_relay(&self) -> bool {
+        self.list.iter().any(|known| known.is_verified && is_overlay(known.address))
+    }
+
+    /// Returns true if the node's own upkeep is reason enough to dial an address.
+    fn serves_upkeep(&self, known: &KnownAddress, dials_private: bool) -> bool {
+        if is_private(known.address) {
+            dials_private || known.source == Configured || !self.uses_relay()
+        } else {
+            !self.is_router(known)
         }
-        let is_verified_relay =
-            |other: &KnownAddress| other.is_verified && is_overlay(other.address);
-        is_public(known.address) && self.list.iter().any(is_verified_relay)
     }
 
     /// Adds an address, or gives it a better source. A source that has too many addresses loses one.
@@ -136,6 +162,8 @@ struct AddressEntries {
     has_loopback: bool,
     /// True if this node or a peer of it has a link-local address.
     has_link_local: bool,
+    /// True if a peer was connected from a private address.
+    has_private_peer: bool,
     /// Addresses of this node before its restart.
     former: Vec<SocketAddr>,
 }
@@ -257,6 +285,7 @@ impl AddressBook {
     pub(crate) fn learn(&self, peer: NodeId, observed: SocketAddr, listen: &[SocketAddr]) {
         let mut entries = self.0.lock();
         entries.use_scope_of(observed);
+        entries.has_private_peer |= is_private(observed);
         let Some(entry) = entries.entry(peer, Announced) else { return };
         entry.has_route = true;
 
@@ -344,10 +373,19 @@ impl AddressBook {
     /// Returns the addresses of a peer, in the order in which to dial them.
     #[must_use]
     pub fn addresses(&self, peer: NodeId) -> Vec<SocketAddr> {
+        self.addresses_in(peer, DialScope::All)
+    }
+
+    /// Returns those of them that are within a scope.
+    pub(super) fn addresses_in(&self, peer: NodeId, scope: DialScope) -> Vec<SocketAddr> {
         let mut entries = self.0.lock();
+        let dials_private = entries.has_private_peer || scope == DialScope::UpkeepWithoutRelay;
         let Some(entry) = entries.peers.get_mut(&peer) else { return Vec::new() };
         entry.is_used = true;
         let mut list = entry.list.clone();
+        if scope != DialScope::All {
+            list.retain(|known| entry.serves_upkeep(known, dials_private));
+        }
         if list.len() > ADDRESSES_MAX {
             // Earlier addresses of a peer that moves often must not displace the current ones.
             let stays = |known: &KnownAddress| known.is_verified || is_overlay(known.address);
@@ -370,8 +408,9 @@ impl AddressBook {
     }
 
     /// Returns the addresses at which a dial may replace a relayed connection.
-    pub(super) fn upgrade_addresses(&self, peer: NodeId) -> Vec<SocketAddr> {
-        self.addresses(peer).into_iter().take_while(|address| !is_overlay(*address)).collect()
+    pub(super) fn upgrade_addresses(&self, peer: NodeId, scope: DialScope) -> Vec<SocketAddr> {
+        let addresses = self.addresses_in(peer, scope).into_iter();
+        addresses.take_while(|address| !is_overlay(*address)).collect()
     }
 
     /// Removes the unknown peers whose entries were not used since the last call, except configured ones.
@@ -424,6 +463,13 @@ impl AddressBook {
     pub fn peers(&self) -> Vec<NodeId> {
         self.0.lock().peers.keys().copied().collect()
     }
+}
+
+/// Returns true for an address within a private network.
+fn is_private(address: SocketAddr) -> bool {
+    AddressScope::of(address) == AddressScope::Network
+        && !is_public(address)
+        && !is_overlay(address)
 }
 
 #[cfg(test)]

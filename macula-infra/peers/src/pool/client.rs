@@ -21,7 +21,9 @@ use super::proto::{
     ADOPTED, AcquireId, AttemptId, DialAttempt, DialTarget, Input, ProtectReason, Stats,
 };
 use super::registry::ConnectionRegistry;
-use crate::link::{ConnectionGuard, ConnectionLimits, PeerConnection, ProtocolHandlers};
+use crate::link::{
+    ConnectionEvent, ConnectionGuard, ConnectionLimits, PeerConnection, ProtocolHandlers,
+};
 
 /// Maximum number of requests to the policy for one connection. A caller repeats its request if the
 /// granted connection is already draining, or if the policy was restarted.
@@ -138,7 +140,7 @@ impl Pool {
         self.links().iter().filter(is_lost).for_each(|link| link.close_as_lost());
     }
 
-    /// Acquires the connection to a peer, and dials if there is none. The wait is bounded, even if
+    /// Acquires the connection to a peer for a program, and dials if there is none. The wait is bounded, even if
     /// the policy is not running or the membership has declared the node dead.
     ///
     /// # Errors
@@ -149,12 +151,41 @@ impl Pool {
     ///
     /// If the future is dropped, a dial in progress may serve other callers.
     pub async fn link(&self, peer: NodeId) -> Result<ConnectionGuard, ConnectError> {
+        let acquired = match self.try_acquire(peer) {
+            Some(acquired) => acquired,
+            None => self.acquire_unless_dead(peer, DialPurpose::Program).await?,
+        };
+        acquired.link().mark_needed();
+        Ok(acquired)
+    }
+
+    /// Acquires the connection to a peer like [`link`](Self::link), for the node's own upkeep.
+    pub(crate) async fn link_for_upkeep(
+        &self,
+        peer: NodeId,
+    ) -> Result<ConnectionGuard, ConnectError> {
         if let Some(acquired) = self.try_acquire(peer) {
             return Ok(acquired);
         }
+        self.acquire_unless_dead(peer, DialPurpose::Upkeep).await
+    }
+
+    /// Records that a program sends a message to a peer, if the peer is connected.
+    pub fn mark_needed(&self, peer: NodeId) {
+        let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));
+        if let Some(link) = used {
+            link.mark_needed();
+        }
+    }
+
+    async fn acquire_unless_dead(
+        &self,
+        peer: NodeId,
+        purpose: DialPurpose,
+    ) -> Result<ConnectionGuard, ConnectError> {
         tokio::select! {
             biased;
-            acquired = self.acquire(peer) => acquired,
+            acquired = self.acquire(peer, purpose) => acquired,
             () = self.0.dead.wait(peer) => {
                 Err(ConnectError::Failed { why: "the node has left the mesh".to_owned() })
             }
@@ -183,12 +214,20 @@ impl Pool {
         self.0.dead.contains(node) && !self.0.used.contains_key(&node)
     }
 
-    async fn acquire(&self, peer: NodeId) -> Result<ConnectionGuard, ConnectError> {
+    async fn acquire(
+        &self,
+        peer: NodeId,
+        purpose: DialPurpose,
+    ) -> Result<ConnectionGuard, ConnectError> {
+        let input = |request| match purpose {
+            DialPurpose::Program => Input::Acquire { request, peer },
+            DialPurpose::Upkeep => Input::AcquireForUpkeep { request, peer },
+        };
         for _ in 0..REQUESTS_MAX {
             if let Some(acquired) = self.try_acquire(peer) {
                 return Ok(acquired);
             }
-            let granted = self.request(|request| Input::Acquire { request, peer }).await?;
+            let granted = self.request(input).await?;
             if let Some(acquired) = granted.and_then(|link| link.acquire()) {
                 return Ok(acquired);
             }
@@ -266,7 +305,12 @@ impl Pool {
         let shared = &self.0;
         let id = shared.registry.next_id();
         let pool = self.clone();
-        let draining = Box::new(move || pool.0.registry.send(Input::Draining { conn: id }));
+        let on_event = Box::new(move |event| {
+            pool.0.registry.send(match event {
+                ConnectionEvent::PeerDrains => Input::Draining { conn: id },
+                ConnectionEvent::Needed => Input::Needed { conn: id },
+            });
+        });
 
         let peer = &connection.opener;
         // The handlers look the peer up when they are created.
@@ -274,7 +318,7 @@ impl Pool {
 
         let opening = shared.opening.read();
         let (link, ends) =
-            PeerConnection::new(id, connection, shared.limits, &shared.services, draining);
+            PeerConnection::new(id, connection, shared.limits, &shared.services, on_event);
         shared.endpoint.watch(link.opener());
         shared.registry.add(&link, attempt);
         drop(opening);
@@ -319,6 +363,13 @@ impl Pool {
         self.0.book.add_member(peer, addresses);
         self.0.registry.send(Input::Learned { peer });
     }
+}
+
+/// Traffic for which a caller requests a connection.
+#[derive(Debug, Clone, Copy)]
+enum DialPurpose {
+    Program,
+    Upkeep,
 }
 
 /// Request of a caller that waits for a connection. Dropping it cancels the request.

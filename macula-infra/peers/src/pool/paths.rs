@@ -96,7 +96,7 @@ impl Pool {
         self.0.registry.send(Input::Draining { conn: link.id });
         let pool = self.clone();
         let peer = link.node();
-        drop(tokio::spawn(async move { drop(pool.link(peer).await) }));
+        drop(tokio::spawn(async move { drop(pool.link_for_upkeep(peer).await) }));
     }
 
     /// Reports that the network of this node has changed.

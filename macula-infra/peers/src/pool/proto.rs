@@ -24,6 +24,12 @@
 //! If another known node responds at the address of a peer, that node is dialled there. An unknown one is dialled only
 //! at a configured address: another mesh with the same authority may have got the others.
 //!
+//! # Upkeep
+//!
+//! A peer is needed while it is protected, and for [`NEED_TTL`](crate::link::NEED_TTL) after a program has requested
+//! or used its connection. Any other dial is upkeep. If the peer uses a relay, such a dial leaves out the addresses that
+//! probably lead to the router or into the private network of another site.
+//!
 //! # Capacity
 //!
 //! At [`live_high`](super::Config::live_high) connections and dials, the least recently used ones are

@@ -491,3 +491,13 @@ pub(crate) enum SessionMessage {
     #[serde(skip)]
     Retained(ReplicaMessage),
 }
+
+impl SessionMessage {
+    /// Returns true if the message brings publications to subscribers. All other messages are upkeep.
+    pub(crate) const fn has_publications(&self) -> bool {
+        matches!(
+            self,
+            Self::Batch(_) | Self::TreeMessage { message: PlumtreeMessage::Gossip { .. }, .. }
+        )
+    }
+}

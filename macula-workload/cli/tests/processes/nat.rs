@@ -2,6 +2,7 @@
 //!
 //! `MACULA_NAT_PAIRS=all` tries all pairs of networks.
 
+mod idle;
 pub(super) mod lab;
 #[cfg(feature = "port-mapping")]
 mod port_mapping;

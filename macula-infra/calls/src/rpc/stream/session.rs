@@ -233,6 +233,7 @@ impl ConnectionStreams {
         self.follow_rules(link);
         let changes = self.served.access().rule_changes();
         self.served.authorize_call(link.peer(), request.to)?;
+        link.mark_needed();
 
         let timeout = Duration::from_millis(request.within_ms).min(WAIT_MAX);
         let transport = StreamTransport::Link(link.acquire_for_peer());

@@ -103,6 +103,8 @@ pub enum Input {
         /// Round-trip time of the connection.
         round_trip: Duration,
     },
+    /// The relayed connection to a peer carries calls or messages of a program. Repeated while that lasts.
+    Needed(NodeId),
     /// A peer does not know signals.
     Unsupported(NodeId),
     /// Received probe.

@@ -46,6 +46,10 @@ pub(super) struct RelayedPair {
     /// Addresses of this node in the last attempt.
     pub(super) offered: Option<Candidates>,
     pub(super) is_unsupported: bool,
+    /// End of the time for which a program needs the peer. `None` if only upkeep has used the connection.
+    pub(super) needed_until: Option<Instant>,
+    /// True if an attempt became due while the peer was not needed.
+    pub(super) is_deferred: bool,
 }
 
 /// Delay of the attempts with a peer whose punched paths have stalled soon.
@@ -56,6 +60,10 @@ pub(super) struct Penalty {
 }
 
 impl RelayedPair {
+    pub(super) fn is_needed(&self, now: Instant) -> bool {
+        self.needed_until.is_some_and(|until| now < until)
+    }
+
     pub(super) fn is_dialling(&self) -> bool {
         self.attempt.as_ref().is_some_and(|attempt| attempt.stage == AttemptStage::Dialling)
     }

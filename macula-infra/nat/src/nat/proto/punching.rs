@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use macula_core::backoff::exponential_delay;
 use macula_core::identity::{NodeId, keyed_digest};
+use macula_infra_peers::link::NEED_TTL;
 use macula_infra_transport::SocketId;
 use macula_infra_transport::contact::{AddressScope, is_public};
 use macula_infra_transport::overlay::is_overlay;
@@ -117,11 +118,36 @@ impl Traversal {
     }
 
     pub(super) fn on_relayed_connection(&mut self, now: Instant, peer: NodeId) {
-        self.pairs.entry(peer).or_default().is_unsupported = false;
+        let pair = self.pairs.entry(peer).or_default();
+        pair.is_unsupported = false;
+        let is_needed = pair.is_needed(now);
+        pair.is_deferred = !is_needed;
 
-        let refusal = self.refusal(now, peer);
-        self.set_reason(peer, refusal.unwrap_or(RelayReason::Punching));
-        if refusal.is_none() {
+        let usual = if is_needed { RelayReason::Punching } else { RelayReason::Idle };
+        self.set_reason(peer, self.refusal(now, peer).unwrap_or(usual));
+        if is_needed {
+            self.begin_attempts(now, peer);
+        }
+    }
+
+    /// Records that a program on either node needs the other, and resumes the attempts that have waited for that.
+    pub(super) fn on_needed(&mut self, now: Instant, peer: NodeId) {
+        let Some(pair) = self.pairs.get_mut(&peer) else { return };
+        pair.needed_until = Some(now + NEED_TTL);
+        if !std::mem::take(&mut pair.is_deferred) {
+            return;
+        }
+
+        // After a failed attempt, the reason of that failure says more.
+        let is_first = pair.begun_at.is_none() && !pair.is_unsupported;
+        if is_first && self.refusal(now, peer).is_none() {
+            self.set_reason(peer, RelayReason::Punching);
+        }
+        self.begin_attempts(now, peer);
+    }
+
+    fn begin_attempts(&mut self, now: Instant, peer: NodeId) {
+        if self.refusal(now, peer).is_none() {
             self.observe_ipv4(now);
         }
 
@@ -185,6 +211,10 @@ impl Traversal {
         if self.links.of(peer).any(|(_, link)| link.is_udp()) {
             return self.schedule(now + SIGNAL_TIMEOUT, peer);
         }
+        if let Some(pair) = self.pairs.get_mut(&peer).filter(|pair| !pair.is_needed(now)) {
+            pair.is_deferred = true;
+            return;
+        }
         if self.me.node > peer {
             return self.signal(peer, Signal::Retry);
         }
@@ -220,6 +250,10 @@ impl Traversal {
         signal: Signal,
         round_trip: Duration,
     ) {
+        if matches!(signal, Signal::Offer { .. } | Signal::Retry) {
+            self.on_needed(now, peer);
+        }
+
         let is_initiator = self.is_initiator(peer);
         let Some(pair) = self.pairs.get(&peer) else { return };
         let offered =

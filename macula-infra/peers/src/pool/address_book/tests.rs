@@ -3,7 +3,7 @@
 use macula_core::identity::{Keypair, NodeId};
 use macula_infra_transport::overlay::Overlay;
 
-use super::{ADDRESSES_MAX, AddressBook, REPORTED_MAX};
+use super::{ADDRESSES_MAX, AddressBook, DialScope, REPORTED_MAX};
 use std::net::SocketAddr;
 
 fn at(text: &str) -> SocketAddr {
@@ -33,13 +33,13 @@ fn address_book_prefers_relay_to_public_address_that_member_has_not_verified() {
     book.add_hint(peer, &[public, lan, relayed]);
     book.set_verified(peer, Some(&[relayed]));
     assert_eq!(book.addresses(peer), [lan, relayed, public]);
-    assert_eq!(book.upgrade_addresses(peer), [lan]);
+    assert_eq!(book.upgrade_addresses(peer, DialScope::All), [lan]);
     book.set_can_punch(peer, false);
-    assert_eq!(book.upgrade_addresses(peer), [public, lan]);
+    assert_eq!(book.upgrade_addresses(peer, DialScope::All), [public, lan]);
     book.set_can_punch(peer, true);
     for verified in [&[relayed, public][..], &[lan], &[]] {
         book.set_verified(peer, Some(verified));
-        assert_eq!(book.upgrade_addresses(peer), [public, lan], "{verified:?}");
+        assert_eq!(book.upgrade_addresses(peer, DialScope::All), [public, lan], "{verified:?}");
     }
     book.set_verified(peer, Some(&[relayed]));
     book.add(peer, [public]);
@@ -234,4 +234,23 @@ fn peer_gets_only_former_addresses_that_this_node_has_left() {
     book.set_own(&[kept, got]);
     book.add_former(peer, got);
     assert_eq!(book.addresses(peer), [left]);
+}
+
+#[test]
+fn upkeep_reaches_member_with_relay_at_no_router_and_no_foreign_private_address() {
+    let (book, peer) = (AddressBook::default(), node(1));
+    let [router, open, lan] = ["192.0.2.1:7400", "192.0.2.1:7401", "10.0.0.7:7400"].map(at);
+    let relayed = Overlay::address_of(peer);
+    book.add_hint(peer, &[router, open, lan]);
+    assert_eq!(book.addresses_in(peer, DialScope::Upkeep), [router, open, lan], "without a relay");
+
+    book.set_verified(peer, Some(&[open, lan, relayed]));
+    book.set_can_punch(peer, false);
+    assert_eq!(book.addresses_in(peer, DialScope::Upkeep), [open, relayed]);
+    assert_eq!(book.addresses_in(peer, DialScope::UpkeepWithoutRelay), [open, lan, relayed]);
+
+    book.learn(node(2), Overlay::address_of(node(2)), &[]);
+    assert_eq!(book.addresses_in(peer, DialScope::Upkeep), [open, relayed]);
+    book.learn(node(2), at("10.0.0.2:7400"), &[]);
+    assert_eq!(book.addresses_in(peer, DialScope::Upkeep), [open, lan, relayed]);
 }

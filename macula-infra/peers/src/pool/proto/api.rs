@@ -74,12 +74,24 @@ pub struct DialAttempt {
 /// Input of the policy.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input {
-    /// A caller requests a connection.
+    /// A caller requests a connection for a program.
     Acquire {
         /// Id of the request.
         request: AcquireId,
         /// Node id of the peer.
         peer: NodeId,
+    },
+    /// A service requests a connection for the node's own upkeep.
+    AcquireForUpkeep {
+        /// Id of the request.
+        request: AcquireId,
+        /// Node id of the peer.
+        peer: NodeId,
+    },
+    /// A relayed connection carries the traffic of a program.
+    Needed {
+        /// Connection id.
+        conn: ConnId,
     },
     /// A service requests one attempt at an address of its choice.
     Dial(DialAttempt),

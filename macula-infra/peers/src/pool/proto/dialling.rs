@@ -11,6 +11,7 @@ use macula_infra_transport::contact::ADDRESSES_MAX;
 use macula_infra_transport::overlay::is_overlay;
 use macula_infra_transport::tls::PeerVerifyError;
 
+use super::super::address_book::DialScope;
 use super::super::error::ConnectError;
 use super::api::{ADOPTED, AttemptId, CloseReason, DialAttempt, DialTarget, Output};
 use super::peer::{Conn, Dial, State};
@@ -71,11 +72,26 @@ impl Policy {
         }
     }
 
+    /// Returns which addresses of a peer the node has reason to dial.
+    fn scope(&self, now: Instant, id: NodeId) -> DialScope {
+        if self.peers.get(&id).is_some_and(|peer| peer.is_needed(now)) {
+            DialScope::All
+        } else if self.conns.values().any(|conn| !conn.relayed) {
+            DialScope::Upkeep
+        } else {
+            DialScope::UpkeepWithoutRelay
+        }
+    }
+
     /// Dials a peer as soon as there is capacity: at all its addresses, or at the direct ones to replace a relayed
     /// connection.
     pub(super) fn dial(&mut self, now: Instant, id: NodeId, is_upgrade: bool) {
-        let addresses =
-            if is_upgrade { self.book.upgrade_addresses(id) } else { self.book.addresses(id) };
+        let scope = self.scope(now, id);
+        let addresses = if is_upgrade {
+            self.book.upgrade_addresses(id, scope)
+        } else {
+            self.book.addresses_in(id, scope)
+        };
         if addresses.is_empty() {
             return self.deny_all(id, &ConnectError::NoAddress);
         }
@@ -96,10 +112,11 @@ impl Policy {
 
     /// Adds new addresses to the dial of a peer, so that they need not wait until the others have timed out.
     pub(super) fn extend_dial(&mut self, now: Instant, id: NodeId) {
+        let scope = self.scope(now, id);
         let dial = self.peers.get_mut(&id).and_then(|peer| peer.dial.as_mut());
         let Some(dial) = dial.filter(|dial| !dial.is_upgrade) else { return };
         let was_exhausted = dial.untried.is_empty();
-        let addresses = self.book.addresses(id);
+        let addresses = self.book.addresses_in(id, scope);
         for address in &addresses {
             if dial.addresses.len() < ADDRESSES_MAX && !dial.addresses.contains(address) {
                 dial.addresses.push(*address);
@@ -403,6 +420,15 @@ impl Policy {
             let wait = exponential_delay(min, UPGRADE_MAX, peer.upgrades.saturating_add(1));
             self.timers.set(timer, now + self.entropy.jitter(wait, self.config.jitter));
         }
+    }
+
+    /// Forgets the failed upgrades of a peer, and schedules the first one again.
+    pub(super) fn restart_upgrades(&mut self, now: Instant, id: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&id) {
+            peer.upgrades = 0;
+        }
+        self.timers.clear(Timer::Upgrade(id));
+        self.schedule_upgrade(now, id);
     }
 
     pub(super) fn upgrade_due(&mut self, now: Instant, id: NodeId) {

@@ -32,6 +32,8 @@ pub(super) struct PooledNode {
     pub(super) requests: Vec<AcquireId>,
     pub(super) dial: Option<Dial>,
     pub(super) protected: BTreeSet<ProtectReason>,
+    /// End of the time for which a program needs the peer.
+    pub(super) needed_until: Option<Instant>,
     /// End of the wait for the record of the peer, which all requests share.
     pub(super) record_deadline: Option<Instant>,
     /// True if the peer is known only from reports of third nodes.
@@ -58,6 +60,7 @@ impl PooledNode {
             requests: Vec::new(),
             dial: None,
             protected: BTreeSet::new(),
+            needed_until: None,
             record_deadline: None,
             is_unverified: false,
             failures: 0,
@@ -71,6 +74,11 @@ impl PooledNode {
 
     pub(super) fn is_protected(&self) -> bool {
         !self.protected.is_empty()
+    }
+
+    /// Returns true if the node has more reason than its own upkeep to reach the peer.
+    pub(super) fn is_needed(&self, now: Instant) -> bool {
+        self.is_protected() || self.needed_until.is_some_and(|until| now < until)
     }
 
     /// Returns true if the peer needs a connection.

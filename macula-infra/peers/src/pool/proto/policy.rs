@@ -16,7 +16,7 @@ use super::api::{
     AcquireId, AttemptId, CloseReason, DialAttempt, Input, Output, ProtectReason, Stats,
 };
 use super::peer::{Conn, Dial, PooledNode, State};
-use crate::link::ConnId;
+use crate::link::{ConnId, NEED_TTL};
 
 /// Time after which a peer without connections and requests is forgotten, with its failures.
 const UNUSED_MAX: Duration = Duration::from_secs(3_600);
@@ -264,6 +264,24 @@ impl Policy {
         self.dial_if_wanted(now, id);
     }
 
+    /// Records that a program needs a peer.
+    fn set_needed(&mut self, now: Instant, id: NodeId) {
+        let peer = self.peer(now, id);
+        let was_needed = peer.is_needed(now);
+        peer.needed_until = Some(now + NEED_TTL);
+
+        // The failed upgrades so far have not tried all addresses.
+        if !was_needed && !self.is_stopping {
+            self.restart_upgrades(now, id);
+        }
+    }
+
+    fn on_needed(&mut self, now: Instant, conn: ConnId) {
+        if let Some(&Conn { peer, .. }) = self.conns.get(&conn) {
+            self.set_needed(now, peer);
+        }
+    }
+
     fn on_learned(&mut self, now: Instant, id: NodeId) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.is_unverified &= self.book.is_unverified(id);
@@ -292,12 +310,12 @@ impl Policy {
     }
 
     fn protect(&mut self, now: Instant, id: NodeId, reason: ProtectReason) {
-        self.extend_dial(now, id);
         let peer = self.peer(now, id);
         peer.protected.insert(reason);
         if let Some(dial) = &mut peer.dial {
             dial.is_exempt = true;
         }
+        self.extend_dial(now, id);
         for conn in self.conns.values_mut().filter(|conn| conn.peer == id) {
             conn.is_exempt = true;
         }
@@ -318,15 +336,13 @@ impl Policy {
         for id in peers {
             if let Some(peer) = self.peers.get_mut(&id) {
                 peer.reset_backoff();
-                peer.upgrades = 0;
             }
             if self.dial_of(id).is_some_and(|dial| dial.has_begun && !dial.is_upgrade) {
                 self.end_dial(id);
                 self.dial(now, id, false);
             }
             self.dial_if_wanted(now, id);
-            self.timers.clear(Timer::Upgrade(id));
-            self.schedule_upgrade(now, id);
+            self.restart_upgrades(now, id);
         }
     }
 
@@ -371,7 +387,12 @@ impl Machine for Policy {
     fn handle(&mut self, now: Instant, input: Input) {
         self.forget_unused(now);
         match input {
-            Input::Acquire { request, peer } => self.acquire(now, request, peer),
+            Input::Acquire { request, peer } => {
+                self.set_needed(now, peer);
+                self.acquire(now, request, peer);
+            }
+            Input::AcquireForUpkeep { request, peer } => self.acquire(now, request, peer),
+            Input::Needed { conn } => self.on_needed(now, conn),
             Input::Dial(dial) => self.dial_once(dial),
             Input::Cancel { request } => self.cancel(request),
             Input::Protect { peer, reason } => self.protect(now, peer, reason),

@@ -1,7 +1,7 @@
 //! Begin, end and repetition of the attempts with a relayed peer.
 
 use macula_core::settings::{HOUR, MINUTE, ms, secs};
-use macula_infra_peers::link::ConnId;
+use macula_infra_peers::link::{ConnId, NEED_TTL};
 use macula_infra_transport::Side::{Acceptor, Dialler};
 
 use super::super::{Input, Output, Route};
@@ -27,13 +27,58 @@ fn offering(nat: NatKind) -> (DrivenNode, Token) {
 /// Returns a node that waits for an offer of peer 2.
 fn responding() -> DrivenNode {
     let mut node = DrivenNode::responder().behind(NatKind::Cone);
-    assert_eq!(node.open(2, Acceptor, Route::Relayed), [reason(RelayReason::Punching)]);
+    let reasons = [RelayReason::Idle, RelayReason::Punching].map(reason);
+    assert_eq!(node.open(2, Acceptor, Route::Relayed), reasons);
     node
 }
 
 fn lose_second_relayed_connection(node: &mut DrivenNode) -> Vec<Output> {
     node.open_link(20, link(2, Acceptor, Route::Relayed));
     node.tell(Input::Closed(ConnId(20)))
+}
+
+/// Returns a node whose relayed connection to peer 2 carries only upkeep.
+fn idle(node: DrivenNode) -> DrivenNode {
+    let mut node = node.behind(NatKind::Cone);
+    node.is_busy = false;
+    assert_eq!(node.open(2, Acceptor, Route::Relayed), [reason(RelayReason::Idle)]);
+    node
+}
+
+#[test]
+fn node_without_need_begins_no_attempt_even_after_network_change() {
+    for mut node in [DrivenNode::initiator(), DrivenNode::responder()].map(idle) {
+        let is_signal = |output: &Output| matches!(output, Output::Signal { .. });
+        assert_eq!(node.record(HOUR, is_signal), []);
+        node.tell(Input::Resumed);
+        assert_eq!(node.record(HOUR, is_signal), []);
+
+        let mut outputs = node.tell(Input::Needed(id(2)));
+        assert_eq!(outputs.first(), Some(&reason(RelayReason::Punching)));
+        outputs.extend(node.pass(secs(3)));
+        assert!(outputs.iter().any(is_signal), "the need began no attempt: {outputs:?}");
+    }
+}
+
+#[test]
+fn node_without_need_takes_part_in_attempt_of_peer() {
+    assert!(idle(DrivenNode::initiator()).signal(2, Signal::Retry).iter().any(is_offer));
+    let outputs = idle(DrivenNode::responder()).receive_offer(2, Token(7));
+    assert!(matches!(outputs.last(), Some(Output::Signal { signal: Signal::Answer { .. }, .. })));
+}
+
+#[test]
+fn attempts_pause_with_need_and_keep_their_backoff() {
+    let (mut node, _) = offering(NatKind::Cone);
+    node.is_busy = false;
+    let attempts = 1 + node.record(NEED_TTL, is_offer).len();
+    assert_eq!(node.record(HOUR, is_offer), []);
+
+    let outputs = node.tell(Input::Needed(id(2)));
+    let [Output::Signal { signal: Signal::Offer { failures, .. }, .. }] = outputs[..] else {
+        panic!("no offer: {outputs:?}")
+    };
+    assert_eq!(usize::try_from(failures), Ok(attempts));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Harness for one state machine, whose peers the test plays.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -72,6 +73,10 @@ pub(super) struct DrivenNode {
     pub(super) now: Instant,
     /// Round-trip time of the relayed connections.
     pub(super) round_trip: Duration,
+    /// True while a program uses all relayed connections.
+    pub(super) is_busy: bool,
+    /// Peers that have had a relayed connection.
+    relayed: BTreeSet<NodeId>,
 }
 
 impl DrivenNode {
@@ -81,7 +86,7 @@ impl DrivenNode {
             LocalIdentity { node: id(number), secret: [1; 32].into(), advertised, is_relay: false };
         let mut machine = Traversal::new(now, me, config, SeededRng::from_seed(1));
         machine.handle(now, Input::Interfaces(vec![local()]));
-        Self { machine, now, round_trip: Duration::ZERO }
+        Self { machine, now, round_trip: Duration::ZERO, is_busy: true, relayed: BTreeSet::new() }
     }
 
     /// Creates a node with a smaller id than its peers.
@@ -122,6 +127,11 @@ impl DrivenNode {
     /// Advances the time in one step.
     pub(super) fn pass(&mut self, time: Duration) -> Vec<Output> {
         self.now += time;
+        if self.is_busy {
+            for peer in &self.relayed {
+                self.machine.handle(self.now, Input::Needed(*peer));
+            }
+        }
         self.machine.handle_timeout(self.now);
         std::iter::from_fn(|| self.machine.poll_output()).collect()
     }
@@ -158,6 +168,9 @@ impl DrivenNode {
     }
 
     pub(super) fn open_link(&mut self, conn: u8, link: Link) -> Vec<Output> {
+        if link.route == Route::Relayed {
+            self.relayed.insert(link.peer);
+        }
         self.tell(Input::Opened { conn: ConnId(conn.into()), link })
     }
 

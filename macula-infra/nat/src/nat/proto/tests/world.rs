@@ -34,6 +34,9 @@ const DISTANCE: u8 = 3;
 /// Interval of the packets on an idle connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
+/// Interval of the calls between the two nodes.
+const CALL_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Number of paths that a QUIC connection can have in its lifetime.
 const PATHS_MAX: u32 = 5;
 
@@ -68,6 +71,8 @@ enum Event {
         probe: Probe,
     },
     KeepAlive(ConnId),
+    /// Call of a program between the two nodes, if this is still their relayed connection.
+    Call(ConnId),
 }
 
 pub(super) struct World {
@@ -219,7 +224,14 @@ impl World {
                 self.schedule(KEEP_ALIVE, Event::KeepAlive(conn));
                 self.exchange(conn);
             }
-            Event::KeepAlive(_) => {}
+            Event::Call(conn) if self.relayed == Some(conn) => {
+                self.schedule(CALL_INTERVAL, Event::Call(conn));
+                for host in 0..RELAY {
+                    let peer = self.hosts[1 - host].node;
+                    self.hosts[host].machine.handle(self.now, Input::Needed(peer));
+                }
+            }
+            Event::KeepAlive(_) | Event::Call(_) => {}
         }
     }
 
@@ -313,6 +325,7 @@ impl World {
                     Link { peer, side, remote: Overlay::address_of(peer), route: Route::Relayed };
                 self.input(host, self.delay * 4, Input::Opened { conn, link });
             }
+            self.schedule(self.delay * 4, Event::Call(conn));
         }
     }
 

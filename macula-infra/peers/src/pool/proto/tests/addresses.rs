@@ -1,13 +1,17 @@
 //! Addresses that become known while a peer is dialled.
 
 use std::net::SocketAddr;
+use std::time::Instant;
 
 use macula_core::identity::NodeId;
 use macula_infra_transport::overlay::Overlay;
 
-use super::super::{AttemptId, DialTarget, Input, Output, ProtectReason};
+use super::super::{
+    AcquireId, AttemptId, ConnId, DialTarget, Input, Output, Policy, ProtectReason,
+};
 use super::directed::{dial, want};
 use super::{address, begin, failed, ms, nodes, policy, tell, wake};
+use crate::link::NEED_TTL;
 use crate::pool::config::Config;
 
 #[test]
@@ -100,4 +104,51 @@ fn dial_of_reported_public_address_waits_once_for_record() {
     assert_eq!(wake(&mut policy, now + ms(2_001)), [dial_public(2, silent)]);
     tell(&mut policy, now + ms(2_001), failed(2));
     assert_eq!(tell(&mut policy, now + ms(2_100), want(4, silent, &[])), [dial_public(3, silent)]);
+}
+
+/// Returns a policy that is connected to a relay, and knows a member that uses one. The member's other addresses
+/// are a private one and its router.
+fn policy_beside_other_site(now: Instant, peer: NodeId) -> Policy {
+    let mut policy = policy(Config::default());
+    let relay = nodes(8)[7];
+    tell(&mut policy, now, Input::Protect { peer: relay, reason: ProtectReason::Relay });
+    let accepted = Input::Accepted { peer: relay, conn: ConnId(9), incarnation: 1, relayed: false };
+    tell(&mut policy, now, accepted);
+    policy.book.set_verified(peer, Some(&[address(1), Overlay::address_of(peer)]));
+    policy.book.add_hint(peer, &[public()]);
+    policy
+}
+
+#[test]
+fn dial_for_upkeep_tries_only_relayed_address_until_program_waits_for_it() {
+    let (now, peer) = (begin(), nodes(8)[1]);
+    let mut policy = policy_beside_other_site(now, peer);
+    let relayed = Output::Dial {
+        attempt: AttemptId(1),
+        target: DialTarget::Listed(peer),
+        address: Overlay::address_of(peer),
+    };
+    let upkeep = Input::AcquireForUpkeep { request: AcquireId(1), peer };
+    assert_eq!(tell(&mut policy, now, upkeep), [relayed]);
+    assert_eq!(wake(&mut policy, now + ms(3_000)), []);
+
+    tell(&mut policy, now + ms(3_000), want(2, peer, &[]));
+    assert_eq!(wake(&mut policy, now + ms(3_250)), [dial(2, peer, 1)]);
+    assert_eq!(wake(&mut policy, now + ms(3_500)), [dial_public(3, peer)]);
+}
+
+#[test]
+fn relayed_connection_is_upgraded_at_private_address_only_while_program_needs_it() {
+    let (mut now, peer, conn) = (begin(), nodes(8)[1], ConnId(1));
+    let mut policy = policy_beside_other_site(now, peer);
+    tell(&mut policy, now, Input::Accepted { peer, conn, incarnation: 1, relayed: true });
+    for _ in 0..20 {
+        now += ms(1_000);
+        assert_eq!(wake(&mut policy, now), []);
+    }
+
+    tell(&mut policy, now, Input::Needed { conn });
+    assert_eq!(wake(&mut policy, now + ms(1_000)), [dial(1, peer, 1)]);
+    tell(&mut policy, now + ms(1_000), failed(1));
+    assert_eq!(wake(&mut policy, now + NEED_TTL), []);
 }

@@ -1,0 +1,43 @@
+//! Nodes whose programs have not called each other.
+
+use test_needs::needs;
+
+use super::super::{Folders, until};
+use super::lab::{LabNode, Network, firewall, in_lab, public_ip, shell};
+use super::{start, two_sites};
+
+/// Counts the packets that a site sends to the router or into the private network of the other.
+fn count_packets(from: u8, to: u8) {
+    let addresses = format!("{}, 192.168.{to}.0/24", public_ip(to, 2));
+    firewall(
+        &format!("r{from}"),
+        &format!(
+            "table ip count {{ chain all {{ type filter hook prerouting priority raw; iifname lan ip daddr {{ {addresses} }} counter; }}; }}"
+        ),
+    );
+}
+
+fn has_sent(site: u8) -> bool {
+    !shell(&format!("r{site}"), "nft list table ip count").contains("packets 0 ")
+}
+
+fn is_idle(node: &LabNode, peer: &LabNode) -> bool {
+    node.peer_field(peer, "path_reason") == "idle"
+}
+
+#[needs(slow_tier, namespaces, nft)]
+#[test]
+fn nodes_send_nothing_to_other_site_until_program_calls() {
+    in_lab(|| {
+        let folders = Folders::new("nat-idle");
+        two_sites([Network::Cone; 2]);
+        count_packets(1, 2);
+        count_packets(2, 1);
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        until("the connection for upkeep", || is_idle(&a, &b) && is_idle(&b, &a));
+        assert_eq!([1, 2].map(has_sent), [false; 2]);
+
+        a.until_path(&b, "punched");
+        assert_eq!([1, 2].map(has_sent), [true; 2]);
+    });
+}

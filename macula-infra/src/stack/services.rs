@@ -66,6 +66,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
                 .iter()
                 .any(|link| link.node() == *node && link.peer().incarnation > *incarnation);
             if !has_restarted {
+                pool.book().remove_closed(*node);
                 dht.gone(*node);
                 relay.gone(*node);
             }

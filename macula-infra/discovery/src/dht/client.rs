@@ -304,9 +304,17 @@ impl Dht {
 #[doc(hidden)]
 impl Dht {
     /// Returns a recent snapshot of the routing table, to save in a file.
+    ///
+    /// The contacts lack the closed ports of routers. A restarted node dials saved addresses at once, and such a dial
+    /// can spoil hole punching for minutes.
     #[must_use]
     pub fn saved(&self) -> RoutingSnapshot {
-        self.shared.saved.lock().clone()
+        let mut snapshot = self.shared.saved.lock().clone();
+        for entry in &mut snapshot.entries {
+            let Contact { node, addresses } = &mut entry.contact;
+            addresses.retain(|address| !self.shared.book.is_router(*node, *address));
+        }
+        snapshot
     }
 
     /// Returns the current statistics.

@@ -81,6 +81,9 @@ struct PeerAddresses {
     list: Vec<KnownAddress>,
     /// True while hole punching is impossible. Dials from both sides may then still open two NATs.
     cannot_punch: bool,
+    /// True if the member's last record with any address had the relayed one. The first record after a restart has
+    /// no address yet, and the member is probably behind the same router as before.
+    uses_relay: bool,
     /// True once the peer's record, a connection or a seed has shown how to reach the peer.
     has_route: bool,
 }
@@ -95,17 +98,13 @@ impl PeerAddresses {
     /// Returns true for a public address that a member with a relay has not verified, and that is not configured.
     fn is_router(&self, known: &KnownAddress) -> bool {
         let is_open = known.is_verified || known.source == Configured;
-        !is_open && is_public(known.address) && self.uses_relay()
-    }
-
-    fn uses_relay(&self) -> bool {
-        self.list.iter().any(|known| known.is_verified && is_overlay(known.address))
+        !is_open && is_public(known.address) && self.uses_relay
     }
 
     /// Returns true if the node's own upkeep is reason enough to dial an address.
     fn serves_upkeep(&self, known: &KnownAddress, dials_private: bool) -> bool {
         if is_private(known.address) {
-            dials_private || known.source == Configured || !self.uses_relay()
+            dials_private || known.source == Configured || !self.uses_relay
         } else {
             !self.is_router(known)
         }
@@ -335,6 +334,29 @@ impl AddressBook {
         // The route stays unknown only if the member verifies its addresses, and has none yet.
         if addresses.is_none() || !verified.is_empty() {
             entry.has_route = true;
+            entry.uses_relay = verified.contains(&Overlay::address_of(peer));
+        }
+    }
+
+    /// Returns true if an address of a peer is probably a closed port of its router. Only the member's record
+    /// shows that, so a node that has yet to read the record must not get such an address from its own files.
+    #[must_use]
+    pub fn is_router(&self, peer: NodeId, address: SocketAddr) -> bool {
+        let entries = self.0.lock();
+        let Some(entry) = entries.peers.get(&peer) else { return false };
+        let unlisted =
+            KnownAddress { address, source: Reported, is_verified: false, is_taken: false };
+        let known = entry.list.iter().find(|known| known.address == address);
+        entry.is_router(known.unwrap_or(&unlisted))
+    }
+
+    /// Removes the closed ports of a member that has departed. Its router would still remember a dial when the member
+    /// returns.
+    pub fn remove_closed(&self, peer: NodeId) {
+        if let Some(entry) = self.0.lock().peers.get_mut(&peer) {
+            let mut list = entry.list.clone();
+            list.retain(|known| !entry.is_router(known));
+            entry.list = list;
         }
     }
 
@@ -366,7 +388,8 @@ impl AddressBook {
             for address in addresses.iter().filter(|address| address.port() != 0) {
                 entry.add(*address, Seed, false);
             }
-            entry.has_route = true;
+            // Other addresses say nothing about a public one that a third node reports later.
+            entry.has_route |= addresses.iter().copied().any(is_public);
         }
     }
 

@@ -254,3 +254,32 @@ fn upkeep_reaches_member_with_relay_at_no_router_and_no_foreign_private_address(
     book.learn(node(2), at("10.0.0.2:7400"), &[]);
     assert_eq!(book.addresses_in(peer, DialScope::Upkeep), [open, lan, relayed]);
 }
+
+#[test]
+fn port_of_router_stays_closed_while_its_member_restarts() {
+    let (book, peer) = (AddressBook::default(), node(1));
+    let (router, relayed) = (at("192.0.2.1:7400"), Overlay::address_of(peer));
+    book.add_hint(peer, &[router]);
+    assert!(!book.is_router(peer, router));
+    book.set_verified(peer, Some(&[relayed]));
+
+    book.remove_closed(peer);
+    assert_eq!(book.addresses(peer), [relayed]);
+    assert!(book.is_router(peer, router));
+
+    book.set_verified(peer, Some(&[]));
+    book.add_hint(peer, &[router]);
+    assert_eq!(book.addresses(peer), [relayed, router]);
+    book.set_verified(peer, Some(&[router]));
+    assert_eq!(book.addresses(peer), [router, relayed]);
+}
+
+#[test]
+fn saved_peer_without_public_address_does_not_vouch_for_reported_one() {
+    for saved in [vec![], vec![at("10.0.0.7:7400")], vec![Overlay::address_of(node(1))]] {
+        let (book, peer) = (AddressBook::default(), node(1));
+        book.add_seed(peer, &saved);
+        book.add_hint(peer, &[at("192.0.2.1:7400")]);
+        assert!(book.needs_record(peer), "{saved:?}");
+    }
+}

@@ -41,3 +41,25 @@ fn nodes_send_nothing_to_other_site_until_program_calls() {
         assert_eq!([1, 2].map(has_sent), [true; 2]);
     });
 }
+
+/// A router without a firewall remembers a dial that arrives unasked, and then spoils hole punching.
+#[needs(slow_tier, namespaces, nft)]
+#[test]
+fn restarted_node_dials_no_router_and_punches_path() {
+    in_lab(|| {
+        let folders = Folders::new("nat-restarted");
+        two_sites([Network::Unfiltered; 2]);
+        let [_seed, a, b] = start(&folders, &[]);
+        until("the connection for upkeep", || is_idle(&a, &b) && is_idle(&b, &a));
+        until("the routing table", || {
+            a.ask(&["dht", "table"]).to_string().contains(&b.running.node)
+        });
+
+        count_packets(1, 2);
+        count_packets(2, 1);
+        let a = a.restart();
+        until("the new connection", || a.peer_field(&b, "path").is_string());
+        assert_eq!([1, 2].map(has_sent), [false; 2]);
+        a.until_path(&b, "punched");
+    });
+}

@@ -138,6 +138,8 @@ pub(super) fn remove_sites() {
 pub(super) struct LabNode {
     pub(super) running: Running,
     folder: String,
+    host: String,
+    sets: Vec<String>,
 }
 
 impl LabNode {
@@ -178,14 +180,24 @@ impl LabNode {
         let folder = folders.at(name);
         let created =
             run_json(&[&["init", &folder, "--json", "--listen", "127.0.0.1:0"], init].concat());
-        let mut command = inside(host, env!("CARGO_BIN_EXE_macula"));
+        let node = created["node"].as_str().unwrap().to_owned();
+        let sets = [RULES, "admin.listen=none"].iter().chain(sets).map(|set| (*set).to_owned());
+        Self::run(node, folder, host.to_owned(), sets.collect())
+    }
+
+    fn run(node: String, folder: String, host: String, sets: Vec<String>) -> Self {
+        let mut command = inside(&host, env!("CARGO_BIN_EXE_macula"));
         command.args(["run", &folder]).env_remove("MACULA_LOG").env_remove("MACULA_SET");
-        command
-            .args([RULES, "admin.listen=none"].iter().chain(sets).flat_map(|set| ["--set", set]));
-        Self {
-            running: Running::run(command, created["node"].as_str().unwrap().to_owned()),
-            folder,
-        }
+        command.args(sets.iter().flat_map(|set| ["--set", set]));
+        Self { running: Running::run(command, node), folder, host, sets }
+    }
+
+    /// Stops the node gracefully, and starts it again from its folder.
+    pub(super) fn restart(self) -> Self {
+        let Self { running, folder, host, sets } = self;
+        let node = running.node.clone();
+        running.stop();
+        Self::run(node, folder, host, sets)
     }
 
     fn command(&self, words: &[&str]) -> Output {

@@ -18,6 +18,7 @@ mod error;
 pub mod metrics;
 mod paths;
 pub mod proto;
+mod reconnection;
 mod registry;
 
 pub use actor::worker;

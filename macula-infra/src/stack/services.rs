@@ -42,6 +42,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
     } = mesh.clone();
     Arc::new(move |event: &Event, contact: Option<&Contact>| match (event, contact) {
         (Event::Joined { .. } | Event::Returned { .. } | Event::Updated { .. }, Some(contact)) => {
+            pool.set_members(membership.peers().borrow().len() + 1);
             let verifies = !membership.runs_first_release(contact.node);
             pool.book().set_verified(contact.node, verifies.then_some(&contact.addresses));
             pool.add_member(contact.node, &contact.addresses);
@@ -53,6 +54,7 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
             }
         }
         (Event::Gone { node, life: incarnation, how }, _) => {
+            pool.set_members(membership.peers().borrow().len() + 1);
             if *how == DepartureKind::Crashed {
                 // Pending calls fail now, and not when the connections time out.
                 pool.close_incarnation(*node, *incarnation);

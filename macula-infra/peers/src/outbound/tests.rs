@@ -10,6 +10,7 @@ use macula_core::identity::{Keypair, NodeId};
 use macula_core::wire::MessageKind;
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
+use macula_infra_transport::overlay::Overlay;
 
 use super::{DIALS_MAX, FrameSender, OutgoingFrame, UNVERIFIED_DIALS_MAX, WAITING_MAX};
 use crate::harness::{Counts, PoolNode, PoolNodeParts, linked, pool, until};
@@ -104,6 +105,26 @@ async fn frame_sender_reports_each_unsent_frame_once() {
     one.root.stop().await;
     two.root.stop().await;
     assert_eq!(unsent.count(), 6);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn departed_member_behind_relay_is_dialled_only_for_program() {
+    let one = PoolNode::start(1).await;
+    let (sender, unsent, peer) = (sender_of(&one), Unsent::default(), node(1));
+    one.pool.book().set_verified(peer, Some(&[Overlay::address_of(peer)]));
+    one.pool.set_members(10);
+    one.pool.set_dead([peer].into());
+
+    sender.send(&Contact::new(peer, []), unsent.frame(1));
+    until(|| unsent.count() == 1).await;
+    // The policy handles requests in order, so it has counted any earlier dial once it refuses this one.
+    assert!(one.pool.link(node(2)).await.is_err());
+    until(|| one.pool.stats().denied >= 1).await;
+    assert_eq!(one.pool.stats().dials, 0);
+
+    assert!(one.pool.link(peer).await.is_err());
+    until(|| one.pool.stats().dials == 1).await;
+    one.root.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

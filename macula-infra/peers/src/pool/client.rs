@@ -7,19 +7,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use dashmap::DashMap;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::supervision::SupervisorHandle;
+use macula_infra_transport::overlay::is_overlay;
 use macula_infra_transport::{CloseCode, Closed, Connection, EndpointSlot};
 use parking_lot::{Mutex, RwLock};
 use tokio_util::sync::CancellationToken;
 
-use super::address_book::AddressBook;
+use super::address_book::{AddressBook, DialScope};
 use super::dead_nodes::DeadNodes;
 use super::error::ConnectError;
 use super::metrics::remembered;
 use super::proto::{
     ADOPTED, AcquireId, AttemptId, DialAttempt, DialTarget, Input, ProtectReason, Stats,
 };
+use super::reconnection::{DialRoute, Reconnection};
 use super::registry::ConnectionRegistry;
 use crate::link::{
     ConnectionEvent, ConnectionGuard, ConnectionLimits, PeerConnection, ProtocolHandlers,
@@ -51,6 +54,7 @@ pub(super) struct Shared {
     opening: RwLock<()>,
     next_request: AtomicU64,
     dead: DeadNodes,
+    reconnection: Mutex<Reconnection>,
     pub(super) stats: Mutex<Stats>,
 }
 
@@ -87,6 +91,7 @@ impl Pool {
             opening: RwLock::default(),
             next_request: AtomicU64::new(1),
             dead: DeadNodes::default(),
+            reconnection: Mutex::default(),
             stats: Mutex::default(),
         }))
     }
@@ -159,7 +164,8 @@ impl Pool {
         Ok(acquired)
     }
 
-    /// Acquires the connection to a peer like [`link`](Self::link), for the node's own upkeep.
+    /// Acquires the connection to a peer like [`link`](Self::link), for the node's own upkeep. A departed member is
+    /// dialled only as often as the healing of partitions requires.
     pub(crate) async fn link_for_upkeep(
         &self,
         peer: NodeId,
@@ -167,7 +173,17 @@ impl Pool {
         if let Some(acquired) = self.try_acquire(peer) {
             return Ok(acquired);
         }
+        if self.0.dead.contains(peer) && !self.admit_reconnection(peer) {
+            return Err(departed());
+        }
         self.acquire_unless_dead(peer, DialPurpose::Upkeep).await
+    }
+
+    fn admit_reconnection(&self, peer: NodeId) -> bool {
+        let addresses = self.0.book.addresses_in(peer, DialScope::UpkeepWithoutRelay);
+        let is_relayed = addresses.into_iter().all(is_overlay);
+        let route = if is_relayed { DialRoute::Relayed } else { DialRoute::Direct };
+        self.0.reconnection.lock().admit(TokioClock.now(), peer, route)
     }
 
     /// Records that a program sends a message to a peer, if the peer is connected.
@@ -186,15 +202,19 @@ impl Pool {
         tokio::select! {
             biased;
             acquired = self.acquire(peer, purpose) => acquired,
-            () = self.0.dead.wait(peer) => {
-                Err(ConnectError::Failed { why: "the node has left the mesh".to_owned() })
-            }
+            () = self.0.dead.wait(peer) => Err(departed()),
         }
     }
 
     /// Sets the nodes that the membership has declared dead.
     pub fn set_dead(&self, nodes: BTreeSet<NodeId>) {
+        self.0.reconnection.lock().set_departed(TokioClock.now(), &nodes);
         self.0.dead.set(nodes);
+    }
+
+    /// Sets the number of members, with this node.
+    pub fn set_members(&self, members: usize) {
+        self.0.reconnection.lock().set_members(members);
     }
 
     /// Makes the pool and all services forget the nodes that are not connected, and that the membership
@@ -363,6 +383,11 @@ impl Pool {
         self.0.book.add_member(peer, addresses);
         self.0.registry.send(Input::Learned { peer });
     }
+}
+
+/// Returns the error for a node that the membership has declared dead.
+fn departed() -> ConnectError {
+    ConnectError::Failed { why: "the node has left the mesh".to_owned() }
 }
 
 /// Traffic for which a caller requests a connection.

@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 use macula_core::clock::{Clock as _, TokioClock};
 use s2n_quic::connection::Error as QuicError;
 use s2n_quic::provider::event::events::{
-    ActivePathUpdated, ConnectionClosed, ConnectionStarted, EndpointType, FrameReceived,
-    PacketHeader, PacketLost, PacketReceived, RecoveryMetrics, TlsExporterReady,
-    TransportParametersReceived,
+    AckRangeReceived, ActivePathUpdated, ConnectionClosed, ConnectionStarted, EndpointType,
+    FrameReceived, PacketHeader, PacketLost, PacketReceived, PacketSent, RecoveryMetrics,
+    TlsExporterReady, TransportParametersReceived,
 };
 use s2n_quic::provider::event::{ConnectionInfo, ConnectionMeta, Location, Subscriber};
 use tokio::sync::{mpsc, watch};
 
 use super::admission::{HandshakeGuard, ListenerAdmission};
+use super::black_hole::BlackHoleDetector;
 use super::close::ALERT_BASE;
 use super::metrics;
 use super::path::{OnPathEvent, PathEvent, PathStallDetector};
@@ -95,6 +96,7 @@ pub(super) struct ConnectionProperties {
     /// Time of the last authenticated packet of the peer.
     pub(super) received_at: Option<Instant>,
     stalls: PathStallDetector,
+    black_hole: BlackHoleDetector,
     pub(super) on_path_event: Option<OnPathEvent>,
     pub(super) send_windows: SendWindows,
 }
@@ -118,6 +120,7 @@ impl Subscriber for EventSubscriber {
             round_trip: None,
             received_at: None,
             stalls: PathStallDetector::default(),
+            black_hole: BlackHoleDetector::default(),
             on_path_event: None,
             send_windows: SendWindows::new(self.endpoint.subscribe()),
         }
@@ -204,13 +207,42 @@ impl Subscriber for EventSubscriber {
         properties.send_windows.on_frame_received(&event.frame);
     }
 
+    fn on_packet_sent(
+        &mut self,
+        properties: &mut ConnectionProperties,
+        _meta: &ConnectionMeta,
+        event: &PacketSent,
+    ) {
+        if let PacketHeader::OneRtt { number, .. } = event.packet_header {
+            properties.black_hole.on_sent(number, event.packet_len);
+        }
+    }
+
+    fn on_ack_range_received(
+        &mut self,
+        properties: &mut ConnectionProperties,
+        _meta: &ConnectionMeta,
+        event: &AckRangeReceived<'_>,
+    ) {
+        if matches!(event.packet_header, PacketHeader::OneRtt { .. }) {
+            properties.black_hole.on_acknowledged(&event.ack_range);
+        }
+    }
+
     fn on_packet_lost(
         &mut self,
-        _properties: &mut ConnectionProperties,
+        properties: &mut ConnectionProperties,
         _meta: &ConnectionMeta,
-        _event: &PacketLost<'_>,
+        event: &PacketLost<'_>,
     ) {
         ::metrics::counter!(metrics::LOST).increment(1);
+
+        if let PacketHeader::OneRtt { number, .. } = event.packet_header
+            && properties.black_hole.on_lost(TokioClock.now(), number, event.bytes_lost.into())
+            && let Some(on_event) = &properties.on_path_event
+        {
+            on_event(PathEvent::MtuTooLow);
+        }
     }
 
     fn on_connection_closed(

@@ -17,6 +17,7 @@ pub mod applicant;
 mod application;
 #[doc(hidden)]
 pub mod audit;
+mod black_hole;
 mod clock;
 mod close;
 mod compat;

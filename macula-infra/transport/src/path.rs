@@ -48,6 +48,8 @@ pub struct ConnectionPath {
 pub enum PathEvent {
     /// The peer acknowledges nothing. Repeated with each further retransmission.
     Stalled,
+    /// Small packets pass, but not those of the size that QUIC requires. Repeated with each further loss.
+    MtuTooLow,
     /// The peer has moved to this address.
     Migrated(SocketAddr),
 }

@@ -191,6 +191,7 @@ impl Effects<Traversal> for NatEffects {
                     pool.abandon(&link);
                 }
             }
+            Output::Close(conn) => self.close_for_mtu(conn),
             Output::NetworkChanged => {
                 tracing::info!("the network of this node has changed");
                 ::metrics::counter!(metrics::CHANGES).increment(1);
@@ -268,6 +269,19 @@ impl NatEffects {
                 inbox.push_unbounded(Input::DialFailed(token));
             }
         }));
+    }
+
+    fn close_for_mtu(&self, conn: ConnId) {
+        let Some(link) = self.parts.nat.connection(conn) else { return };
+        ::metrics::counter!(metrics::STALLED).increment(1);
+        if link.may_log() {
+            tracing::warn!(
+                peer = link.node().short(),
+                address = %link.peer().address,
+                "closed a connection whose path loses large packets, and will try TCP and relays: raise the MTU of the path to at least 1,280 bytes"
+            );
+        }
+        self.parts.pool.replace(&link, "its path loses large packets");
     }
 
     fn set_reason(&self, peer: NodeId, reason: Option<RelayReason>) {

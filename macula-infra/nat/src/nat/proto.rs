@@ -39,7 +39,8 @@
 //!
 //! # Changes of the network
 //!
-//! A path that carries no data is left, and new operations use a relay. A QUIC connection follows at most four changes
+//! A path that carries no data is left, and new operations use a relay. A path whose MTU has fallen below the
+//! minimum of QUIC is closed. A QUIC connection follows at most four changes
 //! of an address, so it is replaced after the second.
 
 mod api;

@@ -82,6 +82,7 @@ impl ProtocolHandler for NatService {
             peer.watch_path(Box::new(move |event| {
                 actor.send(match event {
                     PathEvent::Stalled => Input::Stalled(conn),
+                    PathEvent::MtuTooLow => Input::MtuTooLow(conn),
                     PathEvent::Migrated(remote) => Input::Migrated { conn, remote },
                 });
             }));

@@ -364,6 +364,11 @@ impl PeerConnection {
         self.close_as(Closed::Silent, CloseCode::Dropped);
     }
 
+    /// Closes a connection that has failed for a reason which its callers should learn.
+    pub(crate) fn close_as_failed(&self, reason: &str) {
+        self.close_as(Closed::Other(reason.to_owned()), CloseCode::Dropped);
+    }
+
     fn close_as(&self, closed: Closed, code: CloseCode) {
         self.set_closed(closed);
         self.lanes.iter().for_each(FrameWriter::send_batch);

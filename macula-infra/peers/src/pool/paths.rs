@@ -99,6 +99,13 @@ impl Pool {
         drop(tokio::spawn(async move { drop(pool.link_for_upkeep(peer).await) }));
     }
 
+    /// Closes a connection that cannot drain, and connects to its peer in any way.
+    pub fn replace(&self, link: &PeerConnection, reason: &str) {
+        // The drain keeps new operations away until the connection has ended.
+        self.abandon(link);
+        link.close_as_failed(reason);
+    }
+
     /// Reports that the network of this node has changed.
     pub fn network_changed(&self) {
         self.0.registry.send(Input::NetworkChanged);

@@ -204,6 +204,35 @@ fn direct_path_that_carries_no_data_is_left_for_relay() {
     });
 }
 
+#[needs(slow_tier, namespaces, nft)]
+#[test]
+fn paths_whose_mtu_falls_are_left_for_tcp_and_relay() {
+    use Network::{Cone, Public};
+    in_lab(|| {
+        for (networks, path) in
+            [([Cone, Public], "direct"), ([Public; 2], "direct"), ([Cone; 2], "punched")]
+        {
+            let folders = Folders::new("nat-mtu");
+            two_sites(networks);
+            // No connection ends by its timeout while the test waits.
+            let [seed, a, b] = start(&folders, &["transport.idle_timeout=10m"]);
+            a.until_path(&b, path);
+
+            firewall(
+                "",
+                "table inet mtu { chain low { type filter hook prerouting priority raw; iifname site1 meta l4proto udp meta length > 1000 drop; }; }",
+            );
+            let large = format!("{:?}", "x".repeat(1_000));
+            Polling::SLOW
+                .until(&format!("a large call between {networks:?}"), || a.call_with(&b, &large));
+            assert_eq!([&seed, &b].map(|peer| a.peer_field(peer, "path")), ["tcp", "relayed_tcp"]);
+
+            firewall("", "delete table inet mtu");
+            lab::remove_sites();
+        }
+    });
+}
+
 /// Firewall of a relay in a container that publishes only its TCP port.
 const RELAY_WITHOUT_UDP: &str = "table inet lab { chain own { type filter hook input priority filter; meta l4proto udp drop; }; }";
 

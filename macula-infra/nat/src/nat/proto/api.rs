@@ -80,6 +80,8 @@ pub enum Input {
     Closed(ConnId),
     /// The peer of a connection acknowledges nothing.
     Stalled(ConnId),
+    /// The path of a connection loses packets of the size that QUIC requires.
+    MtuTooLow(ConnId),
     /// The peer of a connection has moved.
     Migrated {
         /// Connection id.
@@ -199,6 +201,8 @@ pub enum Output {
     UseIpv4,
     /// Drain a connection, and connect to its peer in any way.
     Leave(ConnId),
+    /// Close a connection whose MTU is too low, and connect to its peer in any way.
+    Close(ConnId),
     /// The network of this node has changed: earlier failures mean nothing.
     NetworkChanged,
     /// The reachability of this node has changed.

@@ -93,6 +93,21 @@ impl Traversal {
         self.out.push_back(Output::DialBack { conn, token, to });
     }
 
+    /// Handles a path that passes only small packets.
+    ///
+    /// The connection cannot drain, because its streams wait for the lost packets. A handshake has packets of the same
+    /// size, so the next dial fails over UDP, and takes TCP or a relay.
+    pub(super) fn on_mtu_too_low(&mut self, now: Instant, conn: ConnId) {
+        // TCP and relays have no MTU. Their losses come from the connections that carry them.
+        let Some(&Link { peer, .. }) = self.links.get(conn).filter(|link| link.is_udp()) else {
+            return;
+        };
+
+        self.out.push_back(Output::Close(conn));
+        self.on_closed(now, conn);
+        self.schedule_if_idle(now, peer);
+    }
+
     /// Handles a path that carries no data.
     pub(super) fn on_stalled(&mut self, now: Instant, conn: ConnId) {
         let Some(state) = self.links.links.get_mut(&conn) else { return };

@@ -162,6 +162,7 @@ impl Machine for Traversal {
             Input::Opened { conn, link } => self.on_opened(now, conn, link),
             Input::Closed(conn) => self.on_closed(now, conn),
             Input::Stalled(conn) => self.on_stalled(now, conn),
+            Input::MtuTooLow(conn) => self.on_mtu_too_low(now, conn),
             Input::Migrated { conn, remote } => self.on_migrated(conn, remote),
             Input::Report { conn, report } => self.receive_report(now, conn, &report),
             Input::Signal { peer, signal, round_trip } => {

@@ -211,7 +211,12 @@ impl LabNode {
 
     /// Calls another node. The error is the output of the command.
     pub(super) fn call(&self, other: &Self) -> Result<(), String> {
-        let output = self.command(&["rpc", "call", "node.ping", "--within", "5s"]);
+        self.call_with(other, "null")
+    }
+
+    /// Calls another node with an argument in JSON, which the response repeats.
+    pub(super) fn call_with(&self, other: &Self, argument: &str) -> Result<(), String> {
+        let output = self.command(&["rpc", "call", "node.ping", argument, "--within", "5s"]);
         let response = text(&output.stdout);
         if output.status.success() && response.contains(&other.running.node) {
             Ok(())

@@ -164,3 +164,16 @@ fn penalty_ignores_stalls_after_network_change() {
     node.tell(Input::Resumed);
     assert_eq!([1_000; 3].map(|age_ms| penalty_ms(&mut node, age_ms)), [0; 3]);
 }
+
+#[test]
+fn connection_over_udp_is_closed_once_if_its_mtu_is_too_low() {
+    for (route, closes) in
+        [(UDP, true), (Route::Punched, true), (Route::Tcp, false), (Route::Relayed, false)]
+    {
+        let mut node = DrivenNode::initiator().behind(NatKind::None);
+        node.open(2, Acceptor, route);
+        let closed =
+            [0; 2].map(|_| node.tell(Input::MtuTooLow(CONN)).contains(&Output::Close(CONN)));
+        assert_eq!(closed, [closes, false], "{route:?}");
+    }
+}

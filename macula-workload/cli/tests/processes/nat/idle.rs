@@ -12,7 +12,7 @@ fn count_packets(from: u8, to: u8) {
     firewall(
         &format!("r{from}"),
         &format!(
-            "table ip count {{ chain all {{ type filter hook prerouting priority raw; iifname lan ip daddr {{ {addresses} }} counter; }}; }}"
+            "table ip count {{ chain sent {{ type filter hook prerouting priority raw; iifname lan ip daddr {{ {addresses} }} counter; }}; }}"
         ),
     );
 }
@@ -39,6 +39,24 @@ fn nodes_send_nothing_to_other_site_until_program_calls() {
 
         a.until_path(&b, "punched");
         assert_eq!([1, 2].map(has_sent), [true; 2]);
+    });
+}
+
+#[needs(slow_tier, namespaces, nft)]
+#[test]
+fn published_message_makes_nodes_punch_path() {
+    in_lab(|| {
+        let folders = Folders::new("nat-publish");
+        two_sites([Network::Cone; 2]);
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        until("the connection for upkeep", || is_idle(&a, &b) && is_idle(&b, &a));
+
+        let mut subscriber = b.spawn(&["sub", "news", "--count", "1"]);
+        until("the message", || {
+            a.ask(&["pub", "news", "1"]);
+            subscriber.try_wait().unwrap().is_some()
+        });
+        until("the path", || a.peer_field(&b, "path") == "punched");
     });
 }
 

@@ -1,7 +1,7 @@
 //! Networks with NAT routers, in namespaces of a test. The test's own namespace is the internet, and has the relay.
 
 use std::io::Write as _;
-use std::process::{Command, Output, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 
 use serde_json::Value;
 
@@ -202,6 +202,11 @@ impl LabNode {
 
     fn command(&self, words: &[&str]) -> Output {
         macula(words).args(["--config", &self.folder, "--json"]).output().unwrap()
+    }
+
+    /// Starts a command against the node, and discards its output.
+    pub(super) fn spawn(&self, words: &[&str]) -> Child {
+        macula(words).args(["--config", &self.folder]).stdout(Stdio::null()).spawn().unwrap()
     }
 
     /// Runs a command against the node, and returns its object whatever the exit code.

@@ -1,6 +1,6 @@
 //! Relays for nodes that cannot be dialled.
 //!
-//! A relay forwards encrypted packets. A direct connection replaces a relayed one as soon as it is possible. Nodes use and
+//! A relay forwards encrypted packets. A direct connection replaces a relayed one that programs use. Nodes use and
 //! offer relays by their [configuration](crate::config).
 
 #[doc(no_inline)]

@@ -105,7 +105,7 @@ macula_core::settings! {
         /// `macula::audit`, and `macula audit` shows it. On SIGHUP the node reloads this table.
         pub access: access::RuleSet = access::RuleSet::default();
         /// Relays, for nodes that no other node can dial. A relay sees encrypted packets and two node ids.
-        /// A direct connection replaces a relayed one as soon as it is possible.
+        /// A direct connection replaces a relayed one that programs use, if that is possible.
         pub relay: relay::Config = relay::Config::default();
         /// NAT traversal: direct connections between nodes behind NATs, and TCP for networks that block UDP.
         pub nat: nat::Config = nat::Config::default();

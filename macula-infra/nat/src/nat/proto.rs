@@ -20,8 +20,8 @@
 //! or a request for one, shows the need of the peer. An attempt that is due without a need waits for the next one, so
 //! a pause of the program does not end a backoff.
 //!
-//! The node with the smaller id sends an offer. Both then ping the addresses of
-//! the other, in rounds. The first pings have a low hop limit: they open the sender's NAT, and do not reach the other.
+//! The node with the smaller id sends an offer. Both then ping the addresses of the other, in rounds.
+//! The first pings have a low hop limit: they open the sender's NAT, and do not reach the other.
 //! A Linux router that receives an early ping would give the outgoing flow another port. So each side raises the limit
 //! only once it knows that the other has sent its first pings.
 //!

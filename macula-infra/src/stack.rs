@@ -371,18 +371,9 @@ fn build(
     let nat = Nat::new(relay.clone(), membership.clone(), sockets.reach_other_machines());
     let enrolment = enrolment_handle(&credentials, &membership, &discovery, &options);
 
-    let services = ProtocolHandlers::default()
-        .with(Arc::new(RemoteService(served.clone())))
-        .with(Arc::new(StreamService(served.clone())))
-        .with(Arc::new(PortFrameService(served.clone())))
-        .with(Arc::new(MembershipService(membership.clone())))
-        .with(Arc::new(PubSubService(pubsub.clone())))
-        .with(Arc::new(RelayService(relay.clone())))
-        .with(Arc::new(NatService(nat.clone())))
-        .with(Arc::new(EnrolmentService(enrolment.clone())))
-        .with_memory(memory_budget(&transport))
-        .with_realm(realm)
-        .with(Arc::new(DhtService { dht: dht.clone(), book: book.clone(), access }));
+    let handles = ServiceHandles { served, membership, dht, pubsub, relay, nat, enrolment };
+    let services = handles.protocols(access, book.clone());
+    let services = services.with_memory(memory_budget(&transport)).with_realm(realm);
 
     let slot = EndpointSlot::default();
     let limits = transport.connection_limits();
@@ -390,8 +381,7 @@ fn build(
     let peers = peers.clone();
     let parts = pool::ConnectionPoolParts { node, limits, services, book, endpoint, peers };
     let pool = Pool::new(parts);
-    relay.connect(pool.clone());
-    enrolment.connect(pool.clone());
+    handles.connect(&pool);
 
     #[cfg(test)]
     let realm = config.claims.map_or(realm, |name| *RealmId::named(&name).as_bytes());
@@ -407,27 +397,70 @@ fn build(
 
     let entropy = move || seed.map_or_else(SeededRng::from_process, SeededRng::from_seed);
     let (policy, handle) = pool::worker(pool.clone(), config.pool, entropy)?.split();
-    let calling = call_context(pool, served, handle, membership.clone());
-    let names = Resolver::new(calling.clone(), dht.clone(), membership.clone(), entropy());
-    let rpc = Rpc::new(names.clone(), tasks);
+    let calling = call_context(pool, handles.served.clone(), handle, handles.membership.clone());
+    let mesh = handles.into_mesh(credentials, sockets, calling, tasks, entropy());
 
-    let mesh = Mesh {
-        calling,
-        credentials,
-        sockets,
-        membership,
-        dht,
-        names,
-        nat,
-        relay,
-        rpc,
-        pubsub,
-        enrolment,
-    };
     let mut services =
         services::build(&mesh, own, options.nat, (incarnation, counters), discovery, entropy)?;
     services.services = services.services.child(handlers.on_program_runtime());
     Ok((mesh, endpoint, policy, services))
+}
+
+/// Handles of the services that exist before the pool, because the pool passes frames to them.
+struct ServiceHandles {
+    served: ServiceRegistry,
+    membership: Membership,
+    dht: Dht,
+    pubsub: PubSub,
+    relay: Relay,
+    nat: Nat,
+    enrolment: Enrolment,
+}
+
+impl ServiceHandles {
+    fn protocols(&self, access: Authorizer, book: AddressBook) -> ProtocolHandlers {
+        ProtocolHandlers::default()
+            .with(Arc::new(RemoteService(self.served.clone())))
+            .with(Arc::new(StreamService(self.served.clone())))
+            .with(Arc::new(PortFrameService(self.served.clone())))
+            .with(Arc::new(MembershipService(self.membership.clone())))
+            .with(Arc::new(PubSubService(self.pubsub.clone())))
+            .with(Arc::new(RelayService(self.relay.clone())))
+            .with(Arc::new(NatService(self.nat.clone())))
+            .with(Arc::new(EnrolmentService(self.enrolment.clone())))
+            .with(Arc::new(DhtService { dht: self.dht.clone(), book, access }))
+    }
+
+    fn connect(&self, pool: &Pool) {
+        self.relay.connect(pool.clone());
+        self.enrolment.connect(pool.clone());
+    }
+
+    fn into_mesh(
+        self,
+        credentials: Credentials,
+        sockets: Arc<Sockets>,
+        calling: CallContext,
+        tasks: HandlerTasks,
+        entropy: SeededRng,
+    ) -> Mesh {
+        let Self { membership, dht, pubsub, relay, nat, enrolment, .. } = self;
+        let names = Resolver::new(calling.clone(), dht.clone(), membership.clone(), entropy);
+        let rpc = Rpc::new(names.clone(), tasks);
+        Mesh {
+            calling,
+            credentials,
+            sockets,
+            membership,
+            dht,
+            names,
+            nat,
+            relay,
+            rpc,
+            pubsub,
+            enrolment,
+        }
+    }
 }
 
 /// Returns the enrolment of a node, after its saved revocation lists are in effect.

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Certificate, Keypair, NodeId, NodeSubject, certificate_request};
 use macula_core::wire::{Limits, encode, from_body};
 use macula_infra_discovery::bootstrap::resolve_seeds;
@@ -53,7 +54,7 @@ pub async fn enrol(
     let request = IssuerRequest::Enrol { proof: token.prove(request) };
     let accept = |issued| verify_enrolment(token, key.node_id(), &issued);
 
-    let began_at = tokio::time::Instant::now();
+    let began_at = TokioClock.now();
     let mut failures = 0_u32;
     loop {
         let addresses = resolve_seeds(&token.seeds, nameserver).await;
@@ -65,7 +66,7 @@ pub async fn enrol(
         failures = failures.saturating_add(1);
         let delay = exponential_delay(RETRY_DELAY_MIN, RETRY_DELAY_MAX, failures);
         let is_hopeless = error.is_final() || matches!(error, Error::OtherRealm(_));
-        if is_hopeless || began_at.elapsed().saturating_add(delay) > timeout {
+        if is_hopeless || (TokioClock.now() - began_at).saturating_add(delay) > timeout {
             return Err(error);
         }
         tracing::debug!(%error, "enrolment failed, and is tried again");

@@ -25,7 +25,8 @@ use crate::issuer::subject_of;
 use crate::proto::{EncodedList, Input, ListSpread};
 use crate::token::{EnrolmentToken, PROOF_CONTEXT, with_checksum};
 use crate::wire::{
-    IssuedChain, IssuerRequest, IssuerResponse, IssuerResult, ListMessage, ListVersion, to_wire,
+    IssuedChain, IssuerRequest, IssuerResponse, IssuerResult, ListMessage, ListPart, ListVersion,
+    to_wire,
 };
 
 /// Inputs of a target, by the names of their files.
@@ -212,7 +213,12 @@ pub fn lists_corpus() -> Corpus {
         ("fetch.bin", bytes(&ListMessage::Fetch { list, offset: 4 })),
         (
             "part.bin",
-            bytes(&ListMessage::Part { list, offset: 0, bytes: vec![7; 4].into(), is_last: true }),
+            bytes(&ListMessage::Part(ListPart {
+                list,
+                offset: 0,
+                bytes: vec![7; 4].into(),
+                is_last: true,
+            })),
         ),
     ]
     .into()

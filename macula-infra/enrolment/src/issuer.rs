@@ -113,7 +113,7 @@ impl IssuerAuthority {
         match &result {
             // Strangers can cause refusals, so these go where a flood displaces no change.
             Err(error) => {
-                credentials.audit_denial(Some(requester.node), action, &name, &error.to_string())
+                credentials.audit_denial(Some(requester.node), action, &name, &error.to_string());
             }
             // Renewals are routine, and would displace all other changes.
             Ok(_) if matches!(request, IssuerRequest::Renew { .. }) => {}

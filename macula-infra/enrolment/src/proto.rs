@@ -23,7 +23,7 @@ use macula_core::machine::Machine;
 use macula_infra_peers::link::ConnId;
 use macula_infra_transport::tls::{LIST_LEN_MAX, LISTS_MAX, ListId};
 
-use crate::wire::{ListMessage, ListVersion};
+use crate::wire::{ListMessage, ListPart, ListVersion};
 
 /// Maximum length of an encoded list with the certificate of its issuer, in bytes.
 const ENCODED_LEN_MAX: usize = LIST_LEN_MAX + 128 * 1024;
@@ -245,9 +245,7 @@ impl ListSpread {
                 peer.unacknowledged.take_if(|offer| offer.serial == serial);
             }
             ListMessage::Fetch { list, offset } => self.send_part(now, conn, list, offset),
-            ListMessage::Part { list, offset, bytes, is_last } => {
-                self.on_part(now, conn, list, offset, &bytes, is_last);
-            }
+            ListMessage::Part(part) => self.on_part(now, conn, part),
         }
     }
 
@@ -261,26 +259,19 @@ impl ListSpread {
         let start = usize::try_from(offset).unwrap_or(len).min(len);
         let end = len.min(start + self.part_len_max);
         let bytes = held.bytes.slice(start..end);
-        let message = ListMessage::Part { list, offset, bytes, is_last: end == len };
+        let message = ListMessage::Part(ListPart { list, offset, bytes, is_last: end == len });
         self.outputs.push_back(Output::Send { conn, message });
     }
 
-    fn on_part(
-        &mut self,
-        now: Instant,
-        conn: ConnId,
-        list: ListVersion,
-        offset: u64,
-        part: &[u8],
-        is_last: bool,
-    ) {
+    fn on_part(&mut self, now: Instant, conn: ConnId, part: ListPart) {
+        let ListPart { list, offset, bytes, is_last } = part;
         let Some(peer) = self.peers.get_mut(&conn) else { return };
         let is_next = |transfer: &mut ListTransfer| {
             transfer.list == list && u64::try_from(transfer.bytes.len()) == Ok(offset)
         };
         let Some(mut transfer) = peer.transfer.take_if(is_next) else { return };
 
-        transfer.bytes.extend_from_slice(part);
+        transfer.bytes.extend_from_slice(&bytes);
         if transfer.bytes.len() > ENCODED_LEN_MAX {
             peer.wanted.remove(&list.id);
         } else if is_last {

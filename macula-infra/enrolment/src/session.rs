@@ -115,7 +115,7 @@ pub(crate) async fn call(link: &PeerConnection, request: &IssuerRequest) -> Issu
 /// Sends a message about lists. The state machine repeats what is lost.
 pub(crate) fn send_list_message(link: &PeerConnection, message: &ListMessage) {
     // A long part must not delay the heartbeats on the control lane.
-    let lane = if matches!(message, ListMessage::Part { .. }) { Lane::Rpc } else { Lane::Control };
+    let lane = if matches!(message, ListMessage::Part(_)) { Lane::Rpc } else { Lane::Control };
     drop(send(link, lane, LISTS, 0, message));
 }
 

@@ -148,8 +148,9 @@ impl FromStr for EnrolmentToken {
         }
         let text = macula_core::text::unmarked(text);
         let text = Zeroizing::new(text.split_whitespace().collect::<String>());
-        let encoded =
-            text.strip_prefix(PREFIX).ok_or(invalid("it does not begin with `macula1-`"))?;
+        let encoded = text
+            .strip_prefix(PREFIX)
+            .ok_or_else(|| invalid("it does not begin with `macula1-`"))?;
 
         let damaged = || invalid("it is cut off or mistyped");
         let bytes = BASE64URL_NOPAD.decode(encoded.as_bytes()).map_err(|_base64| damaged())?;
@@ -160,7 +161,7 @@ impl FromStr for EnrolmentToken {
         }
 
         let token = from_body(body, &Limits::for_body(TOKEN_LEN_MAX)).ok().and_then(validated);
-        token.ok_or(invalid("its content is malformed"))
+        token.ok_or_else(|| invalid("its content is malformed"))
     }
 }
 

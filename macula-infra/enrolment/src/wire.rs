@@ -62,12 +62,16 @@ pub(crate) enum ListMessage {
         list: ListVersion,
         offset: u64,
     },
-    Part {
-        list: ListVersion,
-        offset: u64,
-        bytes: Bytes,
-        is_last: bool,
-    },
+    Part(ListPart),
+}
+
+/// Bytes of an encoded list, from an offset on.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListPart {
+    pub(crate) list: ListVersion,
+    pub(crate) offset: u64,
+    pub(crate) bytes: Bytes,
+    pub(crate) is_last: bool,
 }
 
 /// Terms of an invitation.

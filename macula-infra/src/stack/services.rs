@@ -79,6 +79,15 @@ pub(super) fn on_members(mesh: &Mesh) -> membership::Listener {
     })
 }
 
+fn bootstrap_parts(mesh: &Mesh, config: bootstrap::Config) -> bootstrap::BootstrapParts {
+    bootstrap::BootstrapParts {
+        config,
+        pool: mesh.calling.pool.clone(),
+        membership: mesh.membership.clone(),
+        own: mesh.listening(),
+    }
+}
+
 /// Builds the services and connects them: membership, enrolment, DHT, names, pub/sub, relay, NAT traversal and bootstrap.
 pub(super) fn build(
     mesh: &Mesh,
@@ -134,24 +143,16 @@ pub(super) fn build(
         members: contacts_of(membership.clone()),
     };
 
-    let bootstrap_parts = bootstrap::BootstrapParts {
-        config: discovery.bootstrap,
-        pool: pool.clone(),
-        membership: membership.clone(),
-        own: mesh.listening(),
-    };
-
     let (membership, membership_handle) = membership::worker(membership_parts, entropy)?.split();
     let (dht, dht_handle) = dht::worker(dht_parts, entropy)?.split();
     let (pubsub_worker, pubsub_handle) = pubsub::worker(pubsub_parts, entropy)?.split();
+    let bootstrap = bootstrap::worker(bootstrap_parts(mesh, discovery.bootstrap), entropy)?;
     let (relay, relay_handle) = relay.transpose()?.map(Worker::split).unzip();
 
+    let frame_len_max = pool.limits().limits.frame_len_max;
     let mut services = with_restart_limits(Supervisor::new("services")?)
         .child(membership)
-        .child(enrolment::revocations_worker(
-            mesh.enrolment.clone(),
-            pool.limits().limits.frame_len_max,
-        )?)
+        .child(enrolment::revocations_worker(mesh.enrolment.clone(), frame_len_max)?)
         .child(enrolment::certificates_worker(mesh.enrolment.clone())?)
         .child(dht)
         .child(registration::worker("names", names.announced_names().clone())?)
@@ -164,7 +165,7 @@ pub(super) fn build(
         services = services.child(nat?);
     }
     Ok(MeshServices {
-        services: services.child(bootstrap::worker(bootstrap_parts, entropy)?),
+        services: services.child(bootstrap),
         membership: membership_handle,
         dht: dht_handle,
         pubsub: pubsub_handle,

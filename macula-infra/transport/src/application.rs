@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::NodeId;
 use macula_core::wire::{HeaderFlags, Limits, encode_raw};
 use s2n_quic::Connection as Quic;
@@ -73,7 +74,7 @@ async fn respond(
     handler: &dyn ApplicantHandler,
 ) -> Result<(), HelloError> {
     let violation = |what: &str| HelloError::Protocol(what.to_owned());
-    let deadline = tokio::time::Instant::now() + REQUEST_TIMEOUT;
+    let deadline = (TokioClock.now() + REQUEST_TIMEOUT).into();
     let late = |_elapsed| violation("no request in time");
 
     let hello = tokio::time::timeout_at(deadline, handshake::receive(streams, LIMITS));

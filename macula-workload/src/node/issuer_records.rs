@@ -6,8 +6,9 @@ use bytes::Bytes;
 use macula_core::network::BoxedFuture;
 use macula_infra::enrolment::{Error, RecordChange, RecordPage, RecordStore, StoredRecord};
 use macula_platform::kv::Kv;
+use macula_platform::kv::command::{Compare, KeyValue, Txn, TxnCondition, TxnOp};
 
-use crate::kv::{self, Compare, Consistency, KeyValue, Txn, TxnCondition, TxnOp};
+use crate::kv::{self, Consistency};
 
 /// Time limit of one request, within the time that a node gives an issuer.
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use macula_core::identity::NodeId;
 use macula_core::identity::file::read_public;
 use macula_infra::access::{Action, PermissionRule, RULES_MAX, RuleSet};
-use macula_infra::mesh::{Mesh, MeshInternals as _};
+use macula_infra::mesh::Mesh;
 use macula_infra::transport::tls::Credentials;
 use macula_platform::consensus::{ClusterRole, has_voter_files};
 use macula_platform::tier::Platform;

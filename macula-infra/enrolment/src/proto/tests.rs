@@ -1,5 +1,6 @@
 //! Spread of lists in simulated meshes, and against single peers that misbehave.
 
+use crate::wire::ListPart;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -184,7 +185,7 @@ impl Scripted {
 
     fn part(&mut self, conn: u64, offset: u64, bytes: Bytes, is_last: bool) {
         let list = ListVersion { id: id_of(0), number: 1 };
-        self.receive(conn, ListMessage::Part { list, offset, bytes, is_last });
+        self.receive(conn, ListMessage::Part(ListPart { list, offset, bytes, is_last }));
     }
 
     fn receive(&mut self, conn: u64, message: ListMessage) {

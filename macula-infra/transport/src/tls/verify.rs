@@ -229,7 +229,7 @@ fn check_issuer(
 /// signature of an issuer's certificate shows that the owner of the realm wants it.
 fn issuer_scope(path: &VerifiedPath<'_>) -> Option<IssuerScope> {
     // The library lists the intermediate authorities from the node upwards. That of an issuer allows none below it.
-    let topmost = path.intermediate_certificates().last()?;
+    let topmost = path.intermediate_certificates().next_back()?;
     Certificate::from_der(topmost.der().as_ref()).ok()?.issuer_scope()
 }
 

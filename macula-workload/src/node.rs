@@ -166,15 +166,13 @@ impl Builder {
         let root = root.start_in(options, tree_environment(mesh, lease.as_deref())?).await?;
 
         let runtime = NodeRuntime::new(lease.as_ref());
-        let guards = NodeGuards::new(mesh, &entities, detector, lease);
-        tokio::spawn(end(root.events(), guards).boxed());
+        tokio::spawn(end(root.events(), NodeGuards::new(mesh, &entities, detector, lease)).boxed());
 
         AdminInterfaces::observe(&context, &root);
         notices::start(&config, mesh.access(), awaited, || root.events());
         let table = config.table_file().map(|path| RoutingTableSaver::start(path, mesh.clone()));
         let tree = reloaded_tree(declared, &root, &context);
-        let reloader = Arc::new(admin.reloader(mesh, &configured, reader, certificates, tree));
-        reloader.load_issuer();
+        let reloader = admin.reloader(mesh, &configured, reader, certificates, tree);
         // A simulated node has neither signals nor disks.
         let tasks = hangups
             .map(|hangups| admin.start_tasks(&reloader, hangups, &context, &counters, &runtime));

@@ -66,7 +66,7 @@ pub(crate) enum ListMessage {
 }
 
 /// Bytes of an encoded list, from an offset on.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct ListPart {
     pub(crate) list: ListVersion,
     pub(crate) offset: u64,

@@ -125,8 +125,8 @@ impl AdminInterfaces {
         reader: Option<ConfigReader>,
         files: CertificateFiles,
         tree: ReloadedTree,
-    ) -> Reloader {
-        Reloader {
+    ) -> Arc<Reloader> {
+        let reloader = Reloader {
             mesh: mesh.clone(),
             started_with: Arc::clone(config),
             tree,
@@ -134,7 +134,9 @@ impl AdminInterfaces {
             endpoint: self.certificate.clone(),
             files: files.into(),
             reported: self.reported.clone(),
-        }
+        };
+        reloader.load_issuer();
+        Arc::new(reloader)
     }
 
     /// Connects the interfaces to the tree that has started.

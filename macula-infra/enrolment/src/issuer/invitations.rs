@@ -9,7 +9,7 @@ use macula_infra_discovery::membership::MembershipInternals as _;
 use super::{IssuerAuthority, records};
 use crate::client::Shared;
 use crate::error::Error;
-use crate::registry::{CertificateRecord, InvitationRecord, ReadRecord, SignedTerms};
+use crate::registry::{InvitationRecord, ReadRecord, SignedTerms};
 use crate::token::{PROOF_CONTEXT, node_name};
 use crate::wire::{InvitationTerms, IssuedChain, IssuerResponse, IssuerResult, WireChain, to_wire};
 
@@ -40,11 +40,8 @@ impl IssuerAuthority {
         let now = shared.credentials().now();
         self.check_validity(now)?;
 
-        // The operator learns now that a name is in use, and not when the machine is at its site.
-        let registry = shared.registry()?;
-        if !terms.is_for_group()
-            && is_in_use(shared, &registry.named(&terms.name).await?, &terms.name)
-        {
+        // A node that is no member may have lost its certificate, and need an invitation with its own name.
+        if !terms.is_for_group() && member_named(shared, &terms.name).is_some() {
             return Err(Error::NameTaken(terms.name.clone()));
         }
 
@@ -53,6 +50,7 @@ impl IssuerAuthority {
         let record = InvitationRecord::sign(shared.credentials().keypair(), &signed)?;
 
         // A repeated request must not reset the count of uses.
+        let registry = shared.registry()?;
         let present = registry.invitation(terms.token).await?;
         if let Some(earlier) = present.value.as_ref().and_then(InvitationRecord::unverified) {
             return Ok(IssuerResponse::Invited { expires_at: earlier.expires_at });
@@ -212,14 +210,6 @@ fn invited_subject(terms: &InvitationTerms, requested: &NodeSubject) -> Result<N
         return Err(Error::OtherSubject);
     }
     Ok(NodeSubject { node: requested.node, name: Some(name), roles: terms.roles.clone() })
-}
-
-/// Returns true if a node has a valid certificate with a name. A node whose certificate has expired may need an invitation.
-fn is_in_use(shared: &Shared, named: &ReadRecord<CertificateRecord>, name: &str) -> bool {
-    let recorded = named.value.as_ref().and_then(|record| records::subject_of(&record.chain));
-    let is_valid =
-        recorded.is_some_and(|(_subject, valid)| shared.credentials().now() <= valid.not_after);
-    (is_valid && records::holder(shared, named).is_some()) || member_named(shared, name).is_some()
 }
 
 /// Returns the member whose certificate has a name. The store has no record of a certificate that the realm's key has signed.

@@ -125,8 +125,8 @@ async fn name_goes_to_one_node_until_that_is_revoked() {
     let second = invite(&issuer, "site7", &[], 1).await;
     enrolled(&issuer, 7, &[]).await;
 
-    assert_eq!(enrol(&issuer, &second, 8).await, Err(taken.clone()));
-    assert_eq!(issuer.invite(invitation("site7", &[], 1)).await.unwrap_err(), taken);
+    assert_eq!(enrol(&issuer, &second, 8).await, Err(taken));
+    assert!(enrol(&issuer, &invite(&issuer, "site7", &[], 1).await, 7).await.is_ok());
     assert!(issuer.invite(invitation("node1", &[], 1)).await.is_err(), "the issuer has that name");
 
     issuer.revoke(id(7)).await.unwrap();

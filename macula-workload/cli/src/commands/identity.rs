@@ -29,7 +29,7 @@ use super::{CommandFailure, escaped, print, print_json, print_stderr};
 
 /// Fields of a [`CertificateReport`], in the order in which they are printed.
 const REPORT_FIELDS: [&str; 9] =
-    ["node", "name", "realm", "roles", "not_before", "not_after", "serial", "issuer", "pin"];
+    ["node", "node_name", "realm", "roles", "not_before", "not_after", "serial", "issuer", "pin"];
 
 /// Maximum number of old keys in a folder.
 const OLD_KEYS_MAX: u32 = 1_000;
@@ -140,7 +140,7 @@ const VOTER_ADVICE: &str = "the files of a voter belong to its old key: if the n
 struct CertificateReport {
     node: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    name: Option<String>,
+    node_name: Option<String>,
     pin: String,
     serial: String,
     not_before: String,
@@ -184,7 +184,7 @@ fn print_identity(folder: &Path, json: bool) -> anyhow::Result<()> {
     let realm = has_realm.then(|| realm::certificate_in(&realm)).transpose()?;
     let summary = CertificateReport {
         node: fields.node_id.to_string(),
-        name: certificate.node_name(),
+        node_name: certificate.node_name(),
         pin: certificate.spki_sha256()?.to_string(),
         serial: issued::hex(&fields.serial),
         not_before: realm::date(fields.validity.not_before),
@@ -220,17 +220,18 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
         "cannot issue a certificate without the realm's key: name its folder with --authority",
     )?;
 
-    let trusted = realm::certificates_in(&folder.join(REALM_CERTIFICATES))?;
+    // The operator may have only the certificate of a node in the field.
+    let key_path = folder.join(NODE_KEY);
+    let has_key = args.new_key || key_path.symlink_metadata().is_ok();
     ensure!(
-        trusted.contains(authority.certificate()),
+        !has_key
+            || realm::certificates_in(&folder.join(REALM_CERTIFICATES))?
+                .contains(authority.certificate()),
         "nothing changed: the node in {} does not trust the realm `{}`",
         folder.display(),
         authority.realm()
     );
 
-    // The operator may have only the public files of a node in the field.
-    let key_path = folder.join(NODE_KEY);
-    let has_key = args.new_key || key_path.symlink_metadata().is_ok();
     let old_key = has_key.then(|| read_key(&key_path)).transpose()?;
     let (old_certificate, X509Fields { validity, serial, .. }) = realm::certificate(folder)?;
     let old_subject = match &old_key {

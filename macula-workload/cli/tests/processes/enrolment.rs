@@ -78,7 +78,7 @@ impl EnrollingRealm {
         Running::run(command, self.id(name))
     }
 
-    /// Returns the output of `macula identity show`, which fails for an expired certificate.
+    /// Returns the output of `macula identity show`.
     fn identity(&self, name: &str) -> Value {
         let shown =
             macula(&["identity", "show", "--json", "--dir", &self.folders.at(name)]).output();
@@ -119,6 +119,18 @@ impl EnrollingRealm {
     /// Returns the entry of a node in `macula identity list`.
     fn listed(&self, through: &str, name: &str) -> Value {
         self.ask(through, &["identity", "list", name])["nodes"][0].clone()
+    }
+
+    /// Returns true if the node `name` refuses a call with the identity in the folder `from`, because that is revoked.
+    pub(crate) fn is_refused_as_revoked(&self, name: &str, node: &Running, from: &str) -> bool {
+        let is_refused = !self.folders.ping(from, node, "1").status.success();
+        let audit = self.ask(name, &["audit"]);
+        let mut refusals = audit["refused"].as_array().unwrap().iter();
+        let caller = self.id(from);
+        is_refused
+            && refusals.any(|entry| {
+                entry["name"] == caller && entry["why"].to_string().contains("revoked")
+            })
     }
 
     /// Waits until the status of a node has a kind of finding, and returns that status.

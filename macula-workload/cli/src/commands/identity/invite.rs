@@ -5,10 +5,13 @@ use std::time::Duration;
 use macula_core::escape;
 use macula_core::identity::{InvalidNodeName, check_node_name};
 use macula_workload::admin::op;
+use macula_workload::admin::op::identity::{
+    CertificateStanding, IdentityListing, NodeCertificateStatus,
+};
 use macula_workload::bootstrap::Seed;
 
 use super::outdated_names;
-use crate::commands::client::{TargetArgs, query};
+use crate::commands::client::{TargetArgs, query, read, send};
 use crate::commands::init::name;
 use crate::commands::report::{count, time};
 use crate::commands::{CommandFailure, positive_duration, print_stderr};
@@ -62,10 +65,25 @@ pub(super) fn run(args: &InviteArgs) -> Result<(), CommandFailure> {
     print_stderr(&escape::line(&format!(
         "the token enrols {nodes} until {until}, through {addresses}. Keep it secret, and run on the new machine: macula init DIR --enrol TOKEN"
     )));
+    if let Some(holder) = holder_of_name(args) {
+        print_stderr(&escape::line(&format!(
+            "the node {holder} has this name, so only that node can use the token. For another machine, first run `macula identity revoke {holder}`"
+        )));
+    }
     if let Some(names) = outdated_names(&invitation.outdated) {
         print_stderr(&escape::line(&format!(
             "these members run a release before 0.5.0: {names}. If such a release has created the realm, they accept the new node only with the realm.pem that `macula identity delegate` has written"
         )));
     }
     Ok(())
+}
+
+/// Returns the id of the node that has the invited name. The operator should know that before the machine is at its site.
+fn holder_of_name(args: &InviteArgs) -> Option<String> {
+    let request = op::IdentityList { matching: Some(args.name.clone()) };
+    let listing: IdentityListing = read(&send(&args.target, request).ok()?).ok()?;
+    let has_name = |node: &NodeCertificateStatus| {
+        node.name.as_ref() == Some(&args.name) && node.state != CertificateStanding::Revoked
+    };
+    listing.nodes.into_iter().find(has_name).filter(|_| args.count == 1).map(|node| node.id)
 }

@@ -129,7 +129,7 @@ fn text(response: &Value) -> String {
     let invitations = list(response, "invitations");
     let row = |entry: &Value, node: &str, end: &str, state: String| {
         json!({
-            "name": entry.get("name"),
+            "node_name": entry.get("name"),
             "id": node,
             "roles": format_value(entry.get("roles"), ","),
             "end": time(number(entry, end)),
@@ -156,6 +156,6 @@ fn text(response: &Value) -> String {
     report(
         &format!("{nodes}, {invitations}"),
         "",
-        &table(&["name", "id", "roles", "end", "state"], &rows),
+        &table(&["node_name", "id", "roles", "end", "state"], &rows),
     )
 }

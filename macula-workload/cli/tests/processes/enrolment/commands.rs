@@ -27,7 +27,7 @@ fn token_enrols_one_node_with_its_name_and_roles() {
     let listed = realm.listed(FOUNDER, "site7");
     assert_eq!((&listed["id"], &listed["roles"]), (&json!(node), &json!(["device"])));
     let table = until_done(&realm.folders, FOUNDER, &["identity", "list"]);
-    assert!(table.contains("site7") && table.contains("valid, member"), "{table}");
+    assert!(table.contains("\nNAME ") && table.contains("valid, member"), "{table}");
 
     let invite = ["identity", "invite", "friend", "--role", "operator"];
     assert_fails(&run(&realm.folders, "app", &invite), "operator");
@@ -95,9 +95,16 @@ fn short_certificate_is_no_problem_before_its_renewal_and_a_damaged_one_is_issue
     assert!(shown.contains("certificates") && !shown.contains("expires"), "{shown}");
 
     let id = node.node.clone();
-    drop(node);
+    node.stop();
     std::fs::write(realm.folders.path.join("node/node.pem"), "").unwrap();
-    let _node = realm.add("node", &[]);
+    realm.until_mesh_of(&[FOUNDER]);
+    let invited = run(&realm.folders, FOUNDER, &["identity", "invite", "node"]);
+    assert!(text(&invited.stderr).contains("only that node can use the token"), "{invited:?}");
+    let token = text(&invited.stdout);
+    assert_fails(&realm.try_enrol("other", &token), "another node has the name");
+    assert!(realm.try_enrol("node", &token).status.success());
+
+    let _node = realm.run("node");
     assert_eq!(realm.id("node"), id);
     realm.until_mesh_of(&[FOUNDER, "node"]);
 }

@@ -18,15 +18,14 @@ fn variable(name: &str, default: u32) -> u32 {
     std::env::var(name).map_or(default, |value| value.parse().unwrap())
 }
 
-/// Writes to the store and asks the next node, from each node in turn. Returns the number of calls, and their errors.
+/// Writes to the store and to the DHT, from each node in turn. Returns the number of calls, and their errors.
 fn call_until_done(realm: &EnrollingRealm, is_done: &AtomicBool) -> (usize, Vec<String>) {
-    let ids = NODES.map(|name| realm.id(name));
     let mut calls = 0;
     let mut errors = Vec::new();
 
-    for (name, next) in NODES.iter().zip(ids.iter().cycle().skip(1)).cycle() {
-        for words in [&["kv", "put", name, "1"][..], &["tree", "--node", next]] {
-            let output = run(&realm.folders, name, words);
+    for name in NODES.iter().cycle() {
+        for words in [["kv", "put", name, "1"], ["dht", "put", name, "1"]] {
+            let output = run(&realm.folders, name, &words);
             calls += 1;
             if !output.status.success() {
                 errors.push(format!("{name}: {words:?}: {}", text(&output.stderr)));

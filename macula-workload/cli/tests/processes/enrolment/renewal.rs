@@ -3,13 +3,13 @@
 use test_needs::needs;
 
 use super::{EnrollingRealm, FOUNDER};
-use crate::{Folders, Polling, macula, until};
+use crate::{Folders, Polling, macula, text, until};
 
 const SHORT_LIFETIME: &str = "enrolment.certificate_lifetime=10s";
 
 fn until_expired(realm: &EnrollingRealm, name: &str) {
     let show = ["identity", "show", "--dir", &realm.folders.at(name)];
-    let is_expired = || !macula(&show).output().unwrap().status.success();
+    let is_expired = || text(&macula(&show).output().unwrap().stdout).contains("EXPIRED");
     Polling::SLOW.interval_ms(500).until_true(
         "the end of the certificate",
         is_expired,

@@ -4,13 +4,7 @@ use macula_core::clock::{Clock as _, TokioClock};
 use macula_tests::seeds::print_uncaptured;
 
 use super::{AUTHORITY, EnrollingRealm, FOUNDER};
-use crate::{Folders, Running, macula, text, until};
-
-/// Returns true if a node refuses the identity in the folder `from`, because it is revoked.
-fn refuses(realm: &EnrollingRealm, node: &Running, from: &str) -> bool {
-    let called = realm.folders.ping(from, node, "1");
-    !called.status.success() && text(&called.stderr).contains("revoked")
-}
+use crate::{Folders, Running, macula, until};
 
 #[test]
 fn revoked_node_leaves_every_list_even_that_of_a_node_that_was_off() {
@@ -37,7 +31,7 @@ fn revoked_node_leaves_every_list_even_that_of_a_node_that_was_off() {
     ));
 
     drop(stolen);
-    assert!(refuses(&realm, &away, "stolen"));
+    assert!(realm.is_refused_as_revoked("away", &away, "stolen"));
     assert_eq!(realm.listed("admin", "stolen")["state"], "revoked");
 }
 
@@ -57,7 +51,7 @@ fn revocation_lasts_through_a_restart_with_a_damaged_certificate_and_no_peer() {
     drop((founder, node));
 
     let node = realm.run("node");
-    assert!(refuses(&realm, &node, "stolen"));
+    assert!(realm.is_refused_as_revoked("node", &node, "stolen"));
     let id = node.node.clone();
     drop(node);
 
@@ -69,7 +63,7 @@ fn revocation_lasts_through_a_restart_with_a_damaged_certificate_and_no_peer() {
     until("the repair", || {
         !realm.ask("node", &["status"]).to_string().contains("identity_damaged")
     });
-    assert!(refuses(&realm, &node, "stolen"));
+    assert!(realm.is_refused_as_revoked("node", &node, "stolen"));
 }
 
 #[test]
@@ -94,5 +88,5 @@ fn list_of_the_realms_key_spreads_and_locks_out_an_issuer_with_its_nodes() {
         .ask(FOUNDER, &["identity", "revoke", "gate", "--authority", &realm.folders.at(AUTHORITY)]);
     realm.until_mesh_of(&[FOUNDER, "other"]);
     drop(sensor);
-    assert!(refuses(&realm, &other, "sensor"));
+    assert!(realm.is_refused_as_revoked("other", &other, "sensor"));
 }

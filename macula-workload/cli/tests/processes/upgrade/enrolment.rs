@@ -19,10 +19,11 @@ fn old_node_stays_a_member_through_renewals_and_takes_their_revocations_from_a_f
     let old = Running::run(command, realm.id("old"));
 
     let enrolled = realm.add("enrolled", &["--role", "operator"]);
-    for _ in 0..4 {
+    for round in 4711..4715 {
         realm.until_mesh_of(&[FOUNDER, "old", "enrolled"]);
-        let tree = run(&realm.folders, "enrolled", &["tree", "--node", &old.node]);
-        assert!(tree.status.success(), "{}", text(&tree.stderr));
+        until_done(&realm.folders, "old", &["dht", "put", "round", &round.to_string()]);
+        let read = until_done(&realm.folders, "enrolled", &["dht", "get", "round"]);
+        assert!(read.contains(&round.to_string()), "{read}");
         enrolled.wait_for_log("renewed the certificate");
     }
 
@@ -31,7 +32,5 @@ fn old_node_stays_a_member_through_renewals_and_takes_their_revocations_from_a_f
     let lists = until_done(&realm.folders, FOUNDER, &["identity", "crl"]);
     std::fs::write(realm.folders.path.join("old/revoked.pem"), lists).unwrap();
     drop(enrolled);
-    crate::until("the refusal", || {
-        text(&realm.folders.ping("enrolled", &old, "1").stderr).contains("revoked")
-    });
+    crate::until("the refusal", || realm.is_refused_as_revoked("old", &old, "enrolled"));
 }

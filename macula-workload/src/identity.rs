@@ -37,7 +37,7 @@ pub use self::compat::Mode;
 #[doc(hidden)]
 pub use self::enrol::{Applicant, enrol_by_configuration};
 #[doc(hidden)]
-pub use macula_infra::enrolment::{Enrolled, EnrolmentToken};
+pub use macula_infra::enrolment::{Enrolled, EnrolmentToken, HeldList, SignedList};
 
 /// The file of a node's key.
 #[doc(hidden)]
@@ -338,9 +338,19 @@ impl Tls {
             let identity = read_identity(folder)?;
             credentials.replace(&identity, self.read_trust()?, self.enforcement)?;
         } else if self.trust != TrustMode::Realm {
-            credentials.set_trust(self.read_trust()?, self.enforcement)?;
+            self.reload_trust(credentials)?;
         }
         Ok(())
+    }
+
+    /// Reloads all files but those of the node's own key and certificate.
+    pub(crate) fn reload_trust(&self, credentials: &Credentials) -> Result<(), Error> {
+        Ok(credentials.set_trust(self.read_trust()?, self.enforcement)?)
+    }
+
+    /// Returns the content of the file of the node's certificate, if that can be read.
+    pub(crate) fn certificate_text(&self) -> Option<String> {
+        read_public(&self.directory.as_ref()?.join(NODE_CERTIFICATE)).ok()
     }
 
     /// Keeps other processes on this machine from running as the directory's node, while the lock

@@ -156,7 +156,10 @@ pub(crate) fn take_list(shared: &Shared, from: NodeId, bytes: &[u8]) -> Result<(
     let added = credentials.add_list(list.clone());
     match &added {
         Ok(()) => {}
-        Err(ListRefusal::Older | ListRefusal::Shrunk) => recover_own_entries(shared, list),
+        Err(ListRefusal::Older | ListRefusal::Shrunk) if list.issuer.is_some() => {
+            recover_own_entries(shared, list);
+        }
+        Err(ListRefusal::Older) => {}
         Err(refusal) => {
             credentials.audit_denial(Some(from), "revocation_list", "", &refusal.to_string());
         }

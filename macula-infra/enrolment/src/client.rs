@@ -1,6 +1,7 @@
 //! Handle to the enrolment of a node, and the way of a request to an issuer.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use futures_util::future::BoxFuture;
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Certificate, NodeId, digest};
 use macula_core::network::OPERATOR;
-use macula_core::rate_limit::{TokenBucket, TokenRate};
+use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenBucket, TokenRate};
 use macula_core::wire::{Limits, encode, from_body};
 use macula_infra_discovery::bootstrap;
 use macula_infra_discovery::membership::Membership;
@@ -38,6 +39,12 @@ const REQUESTS_MAX: usize = 128;
 
 /// Rate at which a node forwards the requests of applicants.
 const APPLICANT_RATE: TokenRate = TokenRate { per_s: 50, burst: 200 };
+
+/// Part of that rate which one network gets.
+const NETWORK_RATE: TokenRate = TokenRate { per_s: 6, burst: 50 };
+
+/// Maximum number of networks whose rates a node tracks.
+const NETWORKS_MAX: usize = 1_024;
 
 /// Dependencies of the enrolment.
 #[derive(Debug)]
@@ -71,6 +78,7 @@ pub(crate) struct Shared {
     pub(crate) issuer: watch::Sender<Option<Arc<IssuerAuthority>>>,
     pub(crate) requests: Arc<Semaphore>,
     applicants: Mutex<TokenBucket>,
+    networks: Mutex<PeerRateLimiter<IpAddr>>,
     pub(crate) spread: ActorSender<Input>,
     /// Connections to trusted peers.
     pub(crate) links: Mutex<BTreeMap<ConnId, Weak<PeerConnection>>>,
@@ -94,6 +102,11 @@ impl Enrolment {
             issuer: watch::Sender::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             applicants: Mutex::new(TokenBucket::full(TokioClock.now(), APPLICANT_RATE)),
+            networks: Mutex::new(PeerRateLimiter::new(
+                NETWORK_RATE,
+                NETWORKS_MAX,
+                FullTablePolicy::Evict,
+            )),
             spread: ActorSender::default(),
             links: Mutex::default(),
             renewed_at: Mutex::default(),
@@ -267,9 +280,10 @@ impl Shared {
         issuer.serve(self, requester, request).await
     }
 
-    async fn serve_applicant(&self, request: &[u8]) -> IssuerResult {
-        let admitted = self.applicants.lock().take(TokioClock.now(), APPLICANT_RATE, 1);
-        admitted.map_err(|_wait| Error::Overloaded)?;
+    async fn serve_applicant(&self, from: IpAddr, request: &[u8]) -> IssuerResult {
+        let now = TokioClock.now();
+        self.networks.lock().take(now, network_of(from), 1).map_err(|_wait| Error::Overloaded)?;
+        self.applicants.lock().take(now, APPLICANT_RATE, 1).map_err(|_wait| Error::Overloaded)?;
 
         let request: IssuerRequest = from_body(request, &Limits::for_body(MESSAGE_LEN_MAX))
             .map_err(|_malformed| Error::invalid("the request is malformed"))?;
@@ -281,10 +295,18 @@ impl Shared {
     }
 }
 
+/// Returns the address by which a sender is limited. One machine usually has a whole IPv6 network of 64 bits.
+fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
 impl ApplicantHandler for Shared {
-    fn respond(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
+    fn respond(&self, from: IpAddr, request: Bytes) -> BoxFuture<'_, Bytes> {
         Box::pin(async move {
-            let result = self.serve_applicant(&request).await.map_err(|error| {
+            let result = self.serve_applicant(from, &request).await.map_err(|error| {
                 tracing::debug!(%error, "refused an applicant");
                 error.for_stranger()
             });

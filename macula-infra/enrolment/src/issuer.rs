@@ -31,6 +31,9 @@ use crate::wire::{
 /// Maximum number of entries in the list of an issuer, which so stays below the length that nodes share.
 const ENTRIES_MAX: usize = 50_000;
 
+/// Length up to which a list takes the entries of other issuers. So the thief of another issuer cannot fill it.
+const COPIED_ENTRIES_MAX: usize = 40_000;
+
 /// Maximum number of entries for one node.
 pub(crate) const SERIALS_MAX: usize = 4;
 
@@ -327,12 +330,18 @@ impl IssuerAuthority {
     }
 
     fn entries(&self, revocations: &RevocationSet, further: &[Revocation]) -> Vec<Revocation> {
-        let is_copied =
-            |scope: &IssuerScope| scope.node == self.scope.node || scope.covers(&self.scope);
-        let copied = revocations.lists().filter(|list| list.scope().is_some_and(is_copied));
-
+        let own = revocations.get(ListId::of_issuer(self.scope.node));
         let mut by_serial = BTreeMap::new();
-        for entry in copied.flat_map(|list| &list.entries).chain(further) {
+        for entry in own.into_iter().flat_map(|list| &list.entries).chain(further) {
+            by_serial.entry(&entry.serial).or_insert(entry);
+        }
+
+        let is_copied = |scope: &IssuerScope| scope.covers(&self.scope);
+        let copied = revocations.lists().filter(|list| list.scope().is_some_and(is_copied));
+        for entry in copied.flat_map(|list| &list.entries) {
+            if by_serial.len() >= COPIED_ENTRIES_MAX {
+                break;
+            }
             by_serial.entry(&entry.serial).or_insert(entry);
         }
         by_serial.into_values().cloned().collect()

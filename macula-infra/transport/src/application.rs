@@ -1,5 +1,6 @@
 //! The one exchange between an [applicant](crate::applicant) and a member: its limits, and the side of the member.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,11 +55,11 @@ pub(crate) fn handler_of(
 }
 
 /// Responds to the request of an applicant, and closes the connection. `node` is the id of this node.
-pub(crate) async fn serve(quic: Quic, node: NodeId, handler: &dyn ApplicantHandler) {
+pub(crate) async fn serve(quic: Quic, from: IpAddr, node: NodeId, handler: &dyn ApplicantHandler) {
     let (handle, acceptor) = quic.split();
     let mut streams = IncomingStreams { acceptor, connection: handle.clone() };
 
-    let code = match respond(&mut streams, node, handler).await {
+    let code = match respond(&mut streams, from, node, handler).await {
         Ok(()) => CloseCode::Done,
         Err(failed) => {
             tracing::debug!("closed the connection of an applicant: {failed}");
@@ -70,6 +71,7 @@ pub(crate) async fn serve(quic: Quic, node: NodeId, handler: &dyn ApplicantHandl
 
 async fn respond(
     streams: &mut IncomingStreams,
+    from: IpAddr,
     node: NodeId,
     handler: &dyn ApplicantHandler,
 ) -> Result<(), HelloError> {
@@ -87,7 +89,7 @@ async fn respond(
     let exchange = async {
         let request = tokio::time::timeout_at(deadline, read_message(&mut control));
         let request = request.await.map_err(late)??;
-        let response = timeout(RESPONSE_TIMEOUT, handler.respond(request)).await;
+        let response = timeout(RESPONSE_TIMEOUT, handler.respond(from, request)).await;
         let response = response.map_err(|_elapsed| violation("no response in time"))?;
         write_message(&mut control_out, &response).await?;
 

@@ -5,10 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use macula_core::identity::Certificate;
 use macula_core::os::FileVersion;
 use macula_core::supervision::{ChildSpec, Observer, ObserverInternals as _};
 use macula_core::threads::spawn_blocking;
 use macula_infra::mesh::Mesh;
+use macula_infra::transport::tls::Credentials;
 use macula_workload_operations::admin::NodeSettingsMap;
 use macula_workload_operations::admin::http::EndpointCertificate;
 use macula_workload_operations::health::{self, FindingKind, NodeFinding, ReportedFindings};
@@ -101,6 +103,12 @@ impl WatchedFiles {
     }
 }
 
+fn has_renewable_certificate(credentials: &Credentials) -> bool {
+    let chain = credentials.own_chain().unwrap_or_default();
+    let leaf = chain.first().and_then(|der| Certificate::from_der(der.as_slice()).ok());
+    leaf.is_some_and(|leaf| leaf.renewal_time().is_some())
+}
+
 fn failure(what: &str, error: &impl Display) -> NodeFinding {
     health::new_finding(FindingKind::ReloadFailed, format!("cannot reload {what}: {error}"))
 }
@@ -111,6 +119,8 @@ pub(super) struct CertificateFiles {
     /// Current settings of the identity. `None` if the program has supplied the credentials.
     tls: Option<Tls>,
     identity: WatchedFiles,
+    /// Content of the file of the node's certificate at its last load.
+    certificate: Option<String>,
     issuer: WatchedFiles,
     endpoint: WatchedFiles,
     /// Present from a start with damaged files until the identity is loaded.
@@ -124,6 +134,7 @@ impl CertificateFiles {
         let endpoint = config.admin.certificate.iter().chain(&config.admin.key).cloned().collect();
         Self {
             identity: identity_files(tls.as_ref()),
+            certificate: tls.as_ref().and_then(Tls::certificate_text),
             issuer: issuer_file(tls.as_ref()),
             endpoint: WatchedFiles::new("the admin endpoint's certificate", endpoint),
             tls,
@@ -242,7 +253,7 @@ impl Reloader {
         if let Some(current) = &mut files.tls {
             let tls = config.map_or(&*current, |config| &config.tls).clone();
             let loaded = identity_files(Some(&tls));
-            quarantine::reload(&mut files.quarantine, &tls, &self.mesh)?;
+            self.load_identity(&tls, &mut files.certificate, &mut files.quarantine)?;
             if tls.directory != current.directory {
                 // The next comparison loads the new folder's file, or finds that it has none.
                 files.issuer.paths = tls.issuer_file().into_iter().collect();
@@ -263,6 +274,25 @@ impl Reloader {
             health::new_finding(FindingKind::RestartRequired, reason)
         });
         self.reported.set("ignored changes", ignored);
+        Ok(())
+    }
+
+    /// Loads the files of the identity. `loaded` has the certificate that the node has last read from them.
+    fn load_identity(
+        &self,
+        tls: &Tls,
+        loaded: &mut Option<String>,
+        quarantine: &mut Option<Quarantine>,
+    ) -> Result<(), crate::identity::Error> {
+        // In a read-only folder, the file has an older certificate than the renewed one in use.
+        let credentials = self.mesh.credentials();
+        let in_file = tls.certificate_text();
+        if in_file.is_some() && in_file == *loaded && has_renewable_certificate(credentials) {
+            return tls.reload_trust(credentials);
+        }
+
+        quarantine::reload(quarantine, tls, &self.mesh)?;
+        *loaded = in_file;
         Ok(())
     }
 
@@ -287,9 +317,9 @@ impl Reloader {
 
     fn load_changed_files(&self) {
         let mut files = self.files.lock();
-        let CertificateFiles { tls, identity, endpoint, quarantine, .. } = &mut *files;
+        let CertificateFiles { tls, identity, certificate, endpoint, quarantine, .. } = &mut *files;
         if let Some(tls) = tls {
-            identity.load_if_changed(|| quarantine::reload(quarantine, tls, &self.mesh));
+            identity.load_if_changed(|| self.load_identity(tls, certificate, quarantine));
         }
         if let Some(certificate) = &self.endpoint {
             endpoint.load_if_changed(|| certificate.load());

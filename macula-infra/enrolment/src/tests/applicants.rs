@@ -8,6 +8,7 @@ use std::time::Duration;
 use macula_core::wire::{decode, encode};
 use macula_infra_transport::applicant::apply;
 use macula_infra_transport::harness::completes;
+use macula_infra_transport::tls::ApplicantHandler as _;
 use macula_infra_transport::tls::Credentials;
 use macula_infra_transport::{Config, Connection, DialError, Endpoint, LocalNode, Sockets};
 use tokio::sync::mpsc::Receiver;
@@ -131,4 +132,21 @@ async fn one_address_has_an_eighth_of_the_applicants() {
         (0, 0, [0; 32]),
         "the welcome tells too much"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_network_leaves_most_of_the_rate_to_others() {
+    let issuer = TestRealm::new().issuer(1, None);
+    let is_served = async |from: String| {
+        let response = issuer.0.respond(from.parse().unwrap(), vec![0].into()).await;
+        macula_core::wire::decode::<IssuerResult>(&response).unwrap().unwrap_err()
+            != Error::Overloaded.for_stranger()
+    };
+
+    let mut served = 0;
+    for host in 0..1_000 {
+        served += usize::from(is_served(format!("2001:db8::{host}")).await);
+    }
+    assert_eq!(served, 50);
+    assert!(is_served("192.0.2.1".to_owned()).await);
 }

@@ -99,8 +99,9 @@ async fn older_shorter_and_foreign_lists_are_refused() {
     assert_eq!(add(signed(&thief_of(&issuer, 1), Vec::new(), u64::MAX)), Err(ListRefusal::Shrunk));
     assert!(is_revoked_at(&member, &chain));
 
-    assert_eq!(add(signed(&realm.authority, Vec::new(), 5)), Ok(()));
-    assert_eq!(add(signed(&realm.authority, Vec::new(), 4)), Err(ListRefusal::Older));
+    assert_eq!(add(signed(&realm.authority, vec![vec![9]], 5)), Ok(()));
+    assert_eq!(add(signed(&realm.authority, vec![vec![9]], 4)), Err(ListRefusal::Older));
+    assert_eq!(add(signed(&realm.authority, vec![vec![8]], 6)), Err(ListRefusal::Shrunk));
 
     let foreign = TestRealm::with_key(201);
     assert_eq!(add(signed(&foreign.authority, vec![serial_of(3)], 9)), Err(ListRefusal::Foreign));
@@ -124,6 +125,19 @@ async fn limited_issuer_revokes_no_node_with_another_role() {
     update_list(&unlimited);
     assert!(is_revoked_at(&unlimited, &device));
     assert!(!is_revoked_at(&unlimited, &operator));
+}
+
+#[tokio::test]
+async fn thief_of_an_issuer_neither_revokes_another_one_nor_fills_its_list() {
+    let realm = TestRealm::new();
+    let [stolen, other] = [1, 2].map(|seed| realm.issuer(seed, None));
+    let invented = (1..50_000_u32).map(|number| [&[1][..], &number.to_be_bytes()].concat());
+    let serials = invented.chain([serial_of(2)]).collect();
+    other.0.credentials().add_list(signed(&thief_of(&stolen, 1), serials, u64::MAX)).unwrap();
+    update_list(&other);
+
+    assert!(!is_revoked_at(&other, &wire(&realm.certify(2, &[]))));
+    assert_eq!(other.revoke(id(7)).await, Ok(vec![id(2)]));
 }
 
 #[tokio::test]

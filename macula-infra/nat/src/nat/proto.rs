@@ -18,7 +18,8 @@
 //!
 //! Two nodes with a relayed connection punch only while a program [needs](Input::Needed) it, on either side. An offer,
 //! or a request for one, shows the need of the peer. An attempt that is due without a need waits for the next one, so
-//! a pause of the program does not end a backoff.
+//! a pause of the program does not end a backoff. In an [unrestricted](Input::Unrestricted) mesh, a new connection counts
+//! as a need too, but not for port probing.
 //!
 //! The node with the smaller id sends an offer. Both then ping the addresses of the other, in rounds.
 //! The first pings have a low hop limit: they open the sender's NAT, and do not reach the other.

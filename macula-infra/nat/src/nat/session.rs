@@ -77,6 +77,9 @@ impl ProtocolHandler for NatService {
                 connection,
                 Link { peer: peer.node, side: peer.side, remote: peer.address, route },
             );
+            if route == Route::Relayed && nat.0.relay.has_unrestricted_mesh() {
+                nat.0.actor.send(Input::Unrestricted(peer.node));
+            }
 
             let actor = nat.0.actor.clone();
             peer.watch_path(Box::new(move |event| {

@@ -15,7 +15,7 @@ use macula_core::wire::{HeaderFlags, Limits, MessageKind, from_body, to_body};
 use macula_infra_discovery::dht::validation::space;
 use macula_infra_discovery::dht::{Dht, DhtInternals as _, RELAY};
 use macula_infra_peers::access::{
-    Action, Authorizer, AuthorizerInternals as _, ProtectedResource, Verdict,
+    Action, Authorizer, AuthorizerInternals as _, ProtectedResource, RuleEffect, Verdict,
 };
 use macula_infra_peers::actor_inbox::ActorSender;
 use macula_infra_peers::entitlement::may_provide;
@@ -108,6 +108,13 @@ impl Relay {
         links.iter().any(|link| {
             link.node() == node && !link.is_draining() && !is_overlay(link.peer().address)
         })
+    }
+
+    /// Returns true if the access rules deny nothing, so that all members may call each other.
+    pub(crate) fn has_unrestricted_mesh(&self) -> bool {
+        let set = self.0.access.rules();
+        let mut effects = set.rules.iter().map(|rule| rule.effect).chain([set.default]);
+        effects.all(|effect| effect == RuleEffect::Allow)
     }
 
     /// Returns true if the access rules are known to allow a node to be a relay.

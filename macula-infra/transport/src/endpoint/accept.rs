@@ -58,7 +58,7 @@ impl Acceptor {
             };
             let node = self.shared.me.credentials.node();
             handshakes.spawn(async move {
-                application::serve(quic, node, &*handler).await;
+                application::serve(quic, address.ip(), node, &*handler).await;
                 drop((admitted, path));
             });
             return;

@@ -5,7 +5,8 @@
 //! - An authority of the realm has signed each list, or the certificate of the issuer that has signed it. So a list needs no
 //!   trust in the peer that sends it.
 //! - No list of an authority revokes an issuer whose list is in the set.
-//! - The list of an issuer only grows: a newer one has all nodes of the older one, and at least its scope.
+//! - A list only grows: a newer one has all entries of the older one, and that of an issuer at least its scope.
+//! - No issuer revokes an issuer.
 //!
 //! No date counts, so a wrong clock undoes no revocation.
 
@@ -76,7 +77,7 @@ pub enum ListRefusal {
     /// The node has a list of the same signer with the same or a higher number.
     #[error("the revocation list is not newer than the one in use")]
     Older,
-    /// The list would accept nodes again that its issuer has revoked.
+    /// The list would accept nodes again that its signer has revoked.
     #[error("the revocation list lacks nodes or roles of the one in use")]
     Shrunk,
     /// The node has the lists of too many issuers.
@@ -168,12 +169,19 @@ impl HeldList {
             return Err(ListRefusal::Older);
         }
 
-        let Some(earlier_scope) = earlier.scope() else { return Ok(()) };
-        let keeps_scope = self.scope().is_some_and(|scope| scope.covers(earlier_scope));
-        if !keeps_scope || !self.nodes.is_superset(&earlier.nodes) {
-            return Err(ListRefusal::Shrunk);
-        }
-        Ok(())
+        let keeps_all = match earlier.scope() {
+            Some(earlier_scope) => {
+                self.scope().is_some_and(|scope| scope.covers(earlier_scope))
+                    && self.nodes.is_superset(&earlier.nodes)
+            }
+            // The folder of the realm's key may have been restored from a backup.
+            None => self.serials().is_superset(&earlier.serials()),
+        };
+        if keeps_all { Ok(()) } else { Err(ListRefusal::Shrunk) }
+    }
+
+    fn serials(&self) -> BTreeSet<&[u8]> {
+        self.entries.iter().map(|entry| entry.serial.as_slice()).collect()
     }
 }
 
@@ -229,7 +237,13 @@ impl RevocationSet {
     /// Returns true if a list revokes a node to which an issuer gives these roles.
     #[must_use]
     pub fn revokes_node(&self, node: NodeId, roles: &[String]) -> bool {
-        self.lists().any(|list| list.revokes(node, roles, true))
+        self.lists_for(node).any(|list| list.revokes(node, roles, true))
+    }
+
+    /// Returns the lists that can revoke a node. Otherwise the thief of one issuer could lock out all others.
+    fn lists_for(&self, node: NodeId) -> impl Iterator<Item = &Arc<HeldList>> {
+        let is_issuer = self.is_issuer(node);
+        self.lists().filter(move |list| !is_issuer || list.issuer.is_none())
     }
 
     /// Returns true if a list revokes the node of a chain by its id.
@@ -241,7 +255,8 @@ impl RevocationSet {
         let leaf = chain.first().and_then(|der| Certificate::from_der(der.as_ref()).ok());
         let Some(Ok(fields)) = leaf.map(|leaf| leaf.parse()) else { return false };
         let is_from_issuer = chain.len() > 1;
-        self.lists().any(|list| list.revokes(fields.node_id, &fields.roles, is_from_issuer))
+        self.lists_for(fields.node_id)
+            .any(|list| list.revokes(fields.node_id, &fields.roles, is_from_issuer))
     }
 
     /// Verifies a list, and puts it in the place of its predecessor.
@@ -265,7 +280,8 @@ impl RevocationSet {
             None => {}
         }
 
-        // The thief of an issuer's key could have revoked any node, so the list ends with its issuer.
+        // The thief of an issuer's key could have revoked any node, so the list ends with its issuer. Entries
+        // that other issuers have copied stay.
         self.0.retain(|_, other| !other.issuer.as_ref().is_some_and(|of| list.revokes_issuer(of)));
         self.0.insert(list.id, Arc::clone(&list));
         Ok(list)

@@ -28,7 +28,7 @@ pub struct VerifiedPeer {
     /// Roles that the realm's authority has assigned. Empty without a realm: a node that issues its
     /// own certificate could assign itself any role.
     pub roles: Vec<String>,
-    /// Name of that authority, as its certificates have it. Empty for a self-signed certificate.
+    /// Name of that authority, as its certificates have it, even if one of its issuers has signed. Empty for a self-signed certificate.
     pub realm: String,
     /// True if the peer's hello must contain a join token.
     pub token_due: bool,
@@ -76,9 +76,12 @@ pub fn verify_peer(
         },
     }
 
-    if let Some(realm) = trust.realm() {
-        check_issuer(realm, side, leaf.as_ref(), intermediates, &fields, now)?;
-    }
+    let above_issuer = match trust.realm() {
+        Some(realm) => check_issuer(realm, side, leaf.as_ref(), intermediates, &fields, now)?,
+        None => None,
+    };
+    let is_self_signed = fields.issuer == fields.subject;
+    let authority = above_issuer.unwrap_or(fields.issuer);
 
     let found = fields.node_id;
     match expected {
@@ -87,7 +90,7 @@ pub fn verify_peer(
             node: found,
             not_after: fields.validity.not_after,
             roles: if trust.realm().is_some() { fields.roles } else { Vec::new() },
-            realm: if fields.issuer == fields.subject { String::new() } else { fields.issuer },
+            realm: if is_self_signed { String::new() } else { authority },
             token_due,
         }),
     }
@@ -178,6 +181,8 @@ fn check_validity(fields: &X509Fields, now: Duration) -> Result<(), PeerVerifyEr
 
 /// Checks that an authority of the realm has issued the certificate for this use. Neither the
 /// certificate nor an authority in between may be revoked.
+///
+/// If one of the realm's issuers has signed the certificate, returns the name of the authority above that issuer.
 fn check_issuer(
     realm: &RealmAuthorities,
     side: Side,
@@ -185,7 +190,7 @@ fn check_issuer(
     intermediates: &[impl AsRef<[u8]>],
     fields: &X509Fields,
     now: Duration,
-) -> Result<(), PeerVerifyError> {
+) -> Result<Option<String>, PeerVerifyError> {
     let leaf = CertificateDer::from(leaf);
     let intermediates: Vec<CertificateDer<'_>> =
         intermediates.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
@@ -215,12 +220,14 @@ fn check_issuer(
             revocations.check(&leaf, path)
         }),
     );
-    verified.map_err(|error| refusal(&error, fields))?;
+    let path = verified.map_err(|error| refusal(&error, fields))?;
 
     if fields.common_name != fields.node_id.to_string() {
         return Err(PeerVerifyError::NameMismatch);
     }
-    Ok(())
+
+    let issuer = topmost_intermediate(&path).filter(|topmost| topmost.issuer_scope().is_some());
+    Ok(issuer.and_then(|issuer| Some(issuer.parse().ok()?.issuer)))
 }
 
 /// Returns the scope of the issuer of a node's certificate, if the realm's authority has made that issuer.
@@ -228,9 +235,13 @@ fn check_issuer(
 /// Such a path needs no check of its length. The authorities of earlier releases allow no intermediate one, but the
 /// signature of an issuer's certificate shows that the owner of the realm wants it.
 fn issuer_scope(path: &VerifiedPath<'_>) -> Option<IssuerScope> {
+    topmost_intermediate(path)?.issuer_scope()
+}
+
+fn topmost_intermediate(path: &VerifiedPath<'_>) -> Option<Certificate> {
     // The library lists the intermediate authorities from the node upwards. That of an issuer allows none below it.
     let topmost = path.intermediate_certificates().next_back()?;
-    Certificate::from_der(topmost.der().as_ref()).ok()?.issuer_scope()
+    Certificate::from_der(topmost.der().as_ref()).ok()
 }
 
 fn check_roles(scope: &IssuerScope, fields: &X509Fields) -> Result<(), webpki::Error> {

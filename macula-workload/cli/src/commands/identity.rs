@@ -282,6 +282,15 @@ fn rotate(args: &RotateArgs) -> anyhow::Result<()> {
 
     print_identity(folder, args.json)?;
     print_stderr(&advice);
+    if !args.new_key
+        && old_certificate
+            .node_name()
+            .is_some_and(|old| args.name.as_ref().is_some_and(|new| *new != old))
+    {
+        print_stderr(
+            "an issuer would renew the old certificate with its name: to take that name away, add --new-key and revoke the old id",
+        );
+    }
     Ok(())
 }
 

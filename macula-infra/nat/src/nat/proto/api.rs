@@ -107,6 +107,8 @@ pub enum Input {
     },
     /// The relayed connection to a peer carries calls or messages of a program. Repeated while that lasts.
     Needed(NodeId),
+    /// The access rules keep no nodes apart, so the upkeep on a new relayed connection may look for a direct path too.
+    Unrestricted(NodeId),
     /// A peer does not know signals.
     Unsupported(NodeId),
     /// Received probe.

@@ -46,8 +46,10 @@ pub(super) struct RelayedPair {
     /// Addresses of this node in the last attempt.
     pub(super) offered: Option<Candidates>,
     pub(super) is_unsupported: bool,
-    /// End of the time for which a program needs the peer. `None` if only upkeep has used the connection.
+    /// End of the time in which the nodes make attempts.
     pub(super) needed_until: Option<Instant>,
+    /// End of the time for which a program needs the peer. `None` if only upkeep has used the connection.
+    pub(super) used_until: Option<Instant>,
     /// True if an attempt became due while the peer was not needed.
     pub(super) is_deferred: bool,
 }
@@ -62,6 +64,10 @@ pub(super) struct Penalty {
 impl RelayedPair {
     pub(super) fn is_needed(&self, now: Instant) -> bool {
         self.needed_until.is_some_and(|until| now < until)
+    }
+
+    pub(super) fn is_used(&self, now: Instant) -> bool {
+        self.used_until.is_some_and(|until| now < until)
     }
 
     pub(super) fn is_dialling(&self) -> bool {

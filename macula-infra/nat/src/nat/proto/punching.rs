@@ -130,7 +130,21 @@ impl Traversal {
         }
     }
 
-    /// Records that a program on either node needs the other, and resumes the attempts that have waited for that.
+    /// Records that a program uses the relayed connection, which is also a reason to probe ports.
+    pub(super) fn on_used(&mut self, now: Instant, peer: NodeId) {
+        let Some(pair) = self.pairs.get_mut(&peer) else { return };
+        let was_used = pair.is_used(now);
+        pair.used_until = Some(now + NEED_TTL);
+
+        // The attempts so far have probed no ports, so their backoff says nothing about the next one.
+        if !was_used && pair.postponed > 0 {
+            pair.postponed = 0;
+            pair.is_deferred = true;
+        }
+        self.on_needed(now, peer);
+    }
+
+    /// Records that either node has a reason for a direct path, and resumes the attempts that have waited for that.
     pub(super) fn on_needed(&mut self, now: Instant, peer: NodeId) {
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
         pair.needed_until = Some(now + NEED_TTL);
@@ -229,8 +243,10 @@ impl Traversal {
 
         self.end_attempt(peer);
         let token = self.token();
-        let candidates = self.candidates(now);
+        let mut candidates = self.candidates(now);
         let Some(pair) = self.pairs.get_mut(&peer) else { return };
+        // Probes of hundreds of ports look like an attack, so upkeep is no reason for them.
+        candidates.probed = candidates.probed.filter(|_| pair.is_used(now));
         pair.offered = Some(candidates.clone());
         let failures = pair.failures;
         pair.begun_at = Some(now);

@@ -168,7 +168,8 @@ impl Machine for Traversal {
             Input::Signal { peer, signal, round_trip } => {
                 self.receive_signal(now, peer, signal, round_trip);
             }
-            Input::Needed(peer) => self.on_needed(now, peer),
+            Input::Needed(peer) => self.on_used(now, peer),
+            Input::Unrestricted(peer) => self.on_needed(now, peer),
             Input::Unsupported(peer) => self.on_unsupported(peer),
             Input::SocketsOpened { token, sockets } => self.on_sockets_opened(now, token, sockets),
             Input::DialFailed(token) => self.on_dial_failed(now, token),

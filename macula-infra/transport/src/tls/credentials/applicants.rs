@@ -1,6 +1,7 @@
 //! Credentials of an [applicant](crate::applicant), and the admission of applicants by a member.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ const VALIDITY: Validity =
 
 /// Handler of the requests of applicants.
 pub trait ApplicantHandler: Send + Sync {
-    /// Returns the response to a request. The sender has proved nothing.
-    fn respond(&self, request: Bytes) -> BoxFuture<'_, Bytes>;
+    /// Returns the response to a request. The sender has proved nothing but its address.
+    fn respond(&self, from: IpAddr, request: Bytes) -> BoxFuture<'_, Bytes>;
 }
 
 #[doc(hidden)]

@@ -1,13 +1,13 @@
 //! The revocation list that the realm's key signs, and the ledger from which it is made.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use macula_core::identity::file::{read_public, write_public};
 use macula_core::identity::{Authority, NodeId, NodeSerial, Revocation, crl_from_pem, crl_to_pem};
-use macula_workload::identity::REVOKED;
+use macula_workload::identity::{HeldList, REVOKED, SignedList};
 
 use super::realm::{self, issued};
 
@@ -26,12 +26,13 @@ pub(super) struct RealmList {
 
 /// Revokes all certificates of a node, and writes the list into the folder of the realm's key.
 ///
-/// `serials` are those of the node's certificates that the ledger may lack.
+/// `serials` are those of the node's certificates that the ledger may lack. `in_mesh` has the lists of a running node, in PEM.
 pub(super) fn revoke(
     authority: &Authority,
     folder: &Path,
     node: NodeId,
     serials: Vec<Vec<u8>>,
+    in_mesh: &str,
 ) -> anyhow::Result<RealmList> {
     let _lock = issued::lock(folder);
     let in_ledger =
@@ -60,7 +61,7 @@ pub(super) fn revoke(
     }
 
     let path = folder.join(REVOKED);
-    let text = crl_to_pem(&list(authority, &revoked, &path)?);
+    let text = crl_to_pem(&list(authority, &revoked, &path, in_mesh)?);
     // The ledger is the source of the revocation list, so it is written first: after a failure the next run completes
     // the list.
     issued::write(folder, issued::REVOKED, &revoked)?;
@@ -87,11 +88,12 @@ pub(super) fn revocable_serial(authority: &Authority, path: &Path) -> anyhow::Re
     Ok(fields.serial)
 }
 
-/// Creates a revocation list, which nodes accept as newer than the one in the file `last`.
+/// Creates a revocation list, which nodes accept as the successor of the one in the file `last`, and of that in the mesh.
 fn list(
     authority: &Authority,
     revoked: &[issued::CertificateRecord],
     last: &Path,
+    in_mesh: &str,
 ) -> anyhow::Result<Vec<u8>> {
     let revocation = |entry: &issued::CertificateRecord| Revocation {
         serial: entry.serial.clone(),
@@ -111,7 +113,19 @@ fn list(
 
     // A missing or damaged file is replaced, and has no last number.
     let text = read_public(last).unwrap_or_default();
-    let last = authority.last_list_number(&crl_from_pem(&text).unwrap_or_default());
+    let earlier = [&text, in_mesh].map(|text| crl_from_pem(text).unwrap_or_default()).concat();
+    let last = authority.last_list_number(&earlier);
+
+    // The ledger lacks entries if its folder is a copy, or was restored from a backup.
+    let mut listed: BTreeSet<Vec<u8>> = entries.iter().map(|entry| entry.serial.clone()).collect();
+    for der in earlier {
+        let list = SignedList { issuer: None, der: der.into() };
+        let Ok(own) = HeldList::verify(list, std::slice::from_ref(authority.certificate())) else {
+            continue;
+        };
+        entries.extend(own.entries.into_iter().filter(|entry| listed.insert(entry.serial.clone())));
+    }
+
     let now_ms = u64::try_from(realm::now().as_millis()).unwrap_or(u64::MAX);
     let number = now_ms.max(last.saturating_add(1));
     Ok(authority.revocation_list(&entries, number, realm::days(LIST_DAYS))?)

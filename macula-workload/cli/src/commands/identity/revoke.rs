@@ -1,6 +1,6 @@
 //! `macula identity revoke`: locks a node out, through the issuers or with the realm's key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -24,6 +24,9 @@ use crate::commands::client::read;
 use crate::commands::passphrase::PassphraseArgs;
 use crate::commands::report::{count, listing, node_name};
 use crate::commands::{home, load, print, print_json, print_stderr};
+
+/// Step that gives a revocation to members of earlier releases. They refuse a file that lacks one of their lists.
+const OUTDATED_STEP: &str = "Append the output of `macula identity crl` to their revoked.pem";
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("whose").required(true))]
@@ -100,9 +103,15 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
     // The realm's key revokes without a running node too.
     let mut known =
         mesh.query(op::IdentityList { matching: Some(text.clone()) }).unwrap_or_default();
-    list::add_missing(&mut known.nodes, list::ledger_nodes(key_folder)?);
+    let in_ledger = list::ledger_nodes(key_folder)?;
+    let issued_by_key: BTreeSet<NodeId> =
+        in_ledger.iter().filter_map(|node| node.id.parse().ok()).collect();
+    list::add_missing(&mut known.nodes, in_ledger);
 
-    let node = match resolve(&text, &known, &mesh) {
+    // Without the store, an announced name may be that of an enrolled node which is off.
+    let mut announced = mesh.announced_names();
+    announced.retain(|node, _| known.store_error.is_none() || issued_by_key.contains(node));
+    let node = match resolve(&text, &known, announced) {
         Err(NodeResolveError::Unknown(_)) if !known.invitations.is_empty() => None,
         resolved => Some(resolved.map_err(|error| unresolved(error, &known))?),
     };
@@ -117,12 +126,22 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
 
     let has_key = args.authority.is_some() || !realm::present(key_folder, &[REALM_KEY]).is_empty();
     let is_enrolled = status.is_some_and(|status| status.from_issuer && !status.issuer);
-    let uses_key = args.authority.is_some() || (has_key && !is_enrolled);
+    let is_only_enrolled = is_enrolled && !node.is_some_and(|node| issued_by_key.contains(&node));
+    let uses_key = args.authority.is_some() || (has_key && !is_only_enrolled);
     let mut summary = match node {
-        Some(node) if uses_key => revoke_with_key(args, &mesh, key_folder, node, status)?,
+        Some(node) if uses_key => {
+            // Earlier releases look for a certificate only in the list of its issuer. That issuer may be down.
+            let by_issuers = is_enrolled.then(|| revoke_through_issuers(&mesh, node));
+            let mut summary = revoke_with_key(args, &mesh, key_folder, node, status)?;
+            if let Some(Err(error)) = by_issuers {
+                summary.advice.push(format!("no issuer has signed the revocation, which only releases before 0.5.0 need: {}", error.root_cause()));
+            }
+            summary
+        }
         Some(node) => revoke_through_issuers(&mesh, node)?,
         None => RevocationSummary::new(format!("no node has enrolled as {text}")),
     };
+    summary.advice.extend(status.and_then(|status| open_token_advice(&mesh, status)));
 
     if !known.invitations.is_empty() {
         let withdrawn = mesh.query(op::IdentityWithdraw { name: text });
@@ -134,11 +153,22 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<()> {
     summary.print(args.json)
 }
 
+/// Returns advice if the thief of an enrolled machine may have a token with which it can enrol again.
+fn open_token_advice(mesh: &MeshAccess, node: &NodeCertificateStatus) -> Option<String> {
+    let short = node.id.parse::<NodeId>().ok()?.short();
+    let group = node.name.as_ref()?.strip_suffix(&format!("-{short}"))?;
+    let listing = mesh.query(op::IdentityList { matching: Some(group.to_owned()) }).ok()?;
+    let may_be_open = !listing.invitations.is_empty() || listing.store_error.is_some();
+    may_be_open.then(|| format!(
+        "the token of its group may still enrol nodes. If the machine has that token, run `macula identity revoke {group}`, and invite the group again"
+    ))
+}
+
 /// Finds the node that a text means. A name in a certificate or a ledger comes first, since any member can announce any name.
 fn resolve(
     text: &str,
     known: &IdentityListing,
-    mesh: &MeshAccess,
+    announced: BTreeMap<NodeId, Arc<str>>,
 ) -> Result<NodeId, NodeResolveError> {
     let names = |with_revoked: bool| -> NodeNames {
         let nodes = known
@@ -153,13 +183,12 @@ fn resolve(
         NodeResolveError::Unknown(_) => nodes::resolve(text, &names),
         ambiguous => Err(ambiguous),
     };
-    let announced =
-        || mesh.announced_names().into_iter().map(|(node, name)| (node, Some(name))).collect();
+    let announced = announced.into_iter().map(|(node, name)| (node, Some(name))).collect();
 
     // The name of a revoked node may have gone to its successor.
     nodes::resolve(text, &names(false))
         .or_else(|error| unless_unknown(error, names(true)))
-        .or_else(|error| unless_unknown(error, announced()))
+        .or_else(|error| unless_unknown(error, announced))
 }
 
 fn unresolved(error: NodeResolveError, known: &IdentityListing) -> anyhow::Error {
@@ -229,8 +258,10 @@ fn revoke_through_issuers(mesh: &MeshAccess, node: NodeId) -> anyhow::Result<Rev
     summary.json.insert("node".to_owned(), node.to_string().into());
     summary.json.insert("issuers".to_owned(), issuers.into());
 
-    let step = "Write the output of `macula identity crl` to their revoked.pem; for a node that the realm's key has issued, revoke it with --authority first";
-    summary.note_outdated(&revoked.outdated, step);
+    let step = format!(
+        "{OUTDATED_STEP}; if the realm's key has ever issued the node, revoke it with --authority first"
+    );
+    summary.note_outdated(&revoked.outdated, &step);
     Ok(summary)
 }
 
@@ -248,7 +279,14 @@ fn revoke_with_key(
     } else if status.is_some_and(|status| status.from_issuer) {
         serials.push(NodeSerial::of(node).to_serial());
     }
-    let list = realm_list::revoke(&authority, folder, node, serials)?;
+    let in_mesh = mesh.query(op::IdentityLists {}).map(|text| text.lists);
+    let list = realm_list::revoke(
+        &authority,
+        folder,
+        node,
+        serials,
+        in_mesh.as_deref().unwrap_or_default(),
+    )?;
 
     let serials: Vec<String> = list.new_serials.iter().map(|serial| issued::hex(serial)).collect();
     let files =
@@ -266,7 +304,10 @@ fn revoke_with_key(
     match mesh.query(op::IdentityAddList { list: list.text }) {
         Ok(spread) => {
             summary.advice.push("the running node has the list, and passes it on to all others".to_owned());
-            summary.note_outdated(&spread.outdated, "Write the output of `macula identity crl` to their revoked.pem");
+            summary.note_outdated(&spread.outdated, OUTDATED_STEP);
+        }
+        Err(refusal) if in_mesh.is_ok() => {
+            summary.advice.push(format!("the running node has not taken {REVOKED}: {refusal}"));
         }
         Err(_not_running) => summary.advice.push(format!(
             "copy {REVOKED} into the folder of a running node, which passes it on, and of each node that runs a release before 0.5.0"

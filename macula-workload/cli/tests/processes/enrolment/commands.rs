@@ -32,6 +32,9 @@ fn token_enrols_one_node_with_its_name_and_roles() {
     let invite = ["identity", "invite", "friend", "--role", "operator"];
     assert_fails(&run(&realm.folders, "app", &invite), "operator");
     assert_fails(&run(&realm.folders, "app", &["identity", "revoke", FOUNDER]), "nothing changed");
+
+    let put = ["kv", "put", "macula/enrolment/forged", "1"];
+    assert_fails(&run(&realm.folders, "app", &put), "reserved");
 }
 
 #[test]
@@ -54,6 +57,10 @@ fn nodes_of_a_group_enrol_from_their_environment_at_their_first_start() {
     realm.until_mesh_of(&[FOUNDER, "first", "second"]);
     let id = realm.id("first");
     assert_eq!(realm.listed(FOUNDER, &id)["name"], format!("worker-{}", id.get(..10).unwrap()));
+
+    realm.invite("worker", &["--count", "2"]);
+    let revoked = run(&realm.folders, FOUNDER, &["identity", "revoke", &id]);
+    assert!(text(&revoked.stderr).contains("`macula identity revoke worker`"), "{revoked:?}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! A revocation reaches every node, and lasts.
 
+use std::process::Command;
+
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_tests::seeds::print_uncaptured;
 
@@ -89,4 +91,40 @@ fn list_of_the_realms_key_spreads_and_locks_out_an_issuer_with_its_nodes() {
     realm.until_mesh_of(&[FOUNDER, "other"]);
     drop(sensor);
     assert!(realm.is_refused_as_revoked("other", &other, "sensor"));
+}
+
+#[test]
+fn restored_folder_of_the_realms_key_undoes_no_revocation() {
+    let (realm, founder) = EnrollingRealm::start(Folders::new("revoke-restored"), &[]);
+    realm.join_by_key("first", &[]);
+    realm.join_by_key("second", &[]);
+    let (authority, backup) = (realm.folders.at(AUTHORITY), realm.folders.at("backup"));
+    assert!(Command::new("cp").args(["-a", &authority, &backup]).status().unwrap().success());
+
+    for (name, folder) in [("first", &authority), ("second", &backup)] {
+        let revoked = realm.ask(FOUNDER, &["identity", "revoke", name, "--authority", folder]);
+        assert_eq!(revoked["node"], realm.id(name));
+    }
+    assert!(realm.is_refused_as_revoked(FOUNDER, &founder, "first"));
+    assert!(realm.is_refused_as_revoked(FOUNDER, &founder, "second"));
+}
+
+#[test]
+fn issuer_is_not_revoked_while_only_a_narrower_one_has_its_revocations() {
+    let (realm, _founder) = EnrollingRealm::start(Folders::new("revoke-sole"), &[]);
+    let _gate = realm.add("gate", &[]);
+    realm.delegate("gate", &["--role", "device"]);
+    until("gate is an issuer", || realm.listed(FOUNDER, "gate")["issuer"] == true);
+    drop(realm.add("admin", &["--role", "operator"]));
+
+    let lists = || realm.ask("gate", &["identity", "crl"]).to_string().len();
+    let before = lists();
+    realm.ask(FOUNDER, &["identity", "revoke", "admin"]);
+    // An entry has 39 bytes, so its two copies take more than 100 characters.
+    until("the copy of the entry", || lists() > before + 100);
+
+    let revoke =
+        ["identity", "revoke", FOUNDER, "--authority", &realm.folders.at(AUTHORITY), "--json"];
+    assert_eq!(realm.listed("gate", FOUNDER)["sole_revocations"], 1);
+    assert!(!crate::run(&realm.folders, "gate", &revoke).status.success());
 }

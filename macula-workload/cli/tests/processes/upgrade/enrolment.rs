@@ -27,10 +27,12 @@ fn old_node_stays_a_member_through_renewals_and_takes_their_revocations_from_a_f
         enrolled.wait_for_log("renewed the certificate");
     }
 
+    let earlier = until_done(&realm.folders, FOUNDER, &["identity", "crl"]);
     let revoked = run(&realm.folders, FOUNDER, &["identity", "revoke", "enrolled"]);
     assert!(text(&revoked.stderr).contains("before 0.5.0"), "{revoked:?}");
     let lists = until_done(&realm.folders, FOUNDER, &["identity", "crl"]);
-    std::fs::write(realm.folders.path.join("old/revoked.pem"), lists).unwrap();
+    std::fs::write(realm.folders.path.join("old/revoked.pem"), format!("{earlier}\n{lists}\n"))
+        .unwrap();
     drop(enrolled);
     crate::until("the refusal", || realm.is_refused_as_revoked("old", &old, "enrolled"));
 }

@@ -108,7 +108,12 @@ fn certificate_status(mesh: &Mesh, certified: CertifiedNode) -> NodeCertificateS
     let revocations = mesh.credentials().revocations();
     let own_list = revocations.get(ListId::of_issuer(node));
     let sole_revocations = own_list.map_or(0, |own| {
-        let others: Vec<_> = revocations.lists().filter(|list| list.id != own.id).collect();
+        // An entry has no effect in the list of an issuer that lacks the roles of its node.
+        let is_as_wide = |list: &HeldList| {
+            list.scope().zip(own.scope()).is_none_or(|(scope, of_own)| scope.covers(of_own))
+        };
+        let others = revocations.lists().filter(|list| list.id != own.id && is_as_wide(list));
+        let others: Vec<_> = others.collect();
         own.nodes()
             .iter()
             .filter(|named| !others.iter().any(|list| list.nodes().contains(named)))

@@ -61,6 +61,19 @@ fn node_without_need_begins_no_attempt_even_after_network_change() {
 }
 
 #[test]
+fn upkeep_of_unrestricted_mesh_makes_a_few_attempts_and_probes_no_ports() {
+    let probes = |output: &Output| matches!(output, Output::Signal { signal: Signal::Offer { candidates, .. }, .. } if candidates.probed.is_some());
+    let mut node = idle(DrivenNode::initiator());
+
+    let mut outputs = node.tell(Input::Unrestricted(id(2)));
+    outputs.extend(node.pass(NEED_TTL));
+    assert!(outputs.iter().any(is_offer) && !outputs.iter().any(probes), "{outputs:?}");
+    assert_eq!(node.record(HOUR, is_offer), []);
+
+    assert!(node.tell(Input::Needed(id(2))).iter().any(probes));
+}
+
+#[test]
 fn node_without_need_takes_part_in_attempt_of_peer() {
     assert!(idle(DrivenNode::initiator()).signal(2, Signal::Retry).iter().any(is_offer));
     let outputs = idle(DrivenNode::responder()).receive_offer(2, Token(7));

@@ -139,8 +139,7 @@ async fn one_network_leaves_most_of_the_rate_to_others() {
     let issuer = TestRealm::new().issuer(1, None);
     let is_served = async |from: String| {
         let response = issuer.0.respond(from.parse().unwrap(), vec![0].into()).await;
-        macula_core::wire::decode::<IssuerResult>(&response).unwrap().unwrap_err()
-            != Error::Overloaded.for_stranger()
+        decode::<IssuerResult>(&response).unwrap().unwrap_err() != Error::Overloaded.for_stranger()
     };
 
     let mut served = 0;

@@ -132,10 +132,8 @@ async fn issuer_near_its_own_end_leaves_the_renewal_to_another() {
 async fn nodes_of_all_issuers_have_the_authority_by_which_relays_separate_realms() {
     let realm = TestRealm::new();
     let [one, two] = [1, 2].map(|seed| realm.issuer(seed, None));
-    let authority_of = |chain| {
-        let side = macula_infra_transport::Side::Acceptor;
-        one.0.credentials().judge(side, None, chain).unwrap().realm
-    };
+    let authority_of =
+        |chain: &Vec<_>| one.0.credentials().judge(Side::Acceptor, None, chain).unwrap().realm;
 
     let chains =
         [wire(&realm.certify(7, &[])), enrolled(&one, 8, &[]).await, enrolled(&two, 9, &[]).await];

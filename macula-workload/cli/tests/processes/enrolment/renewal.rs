@@ -1,8 +1,11 @@
 //! Renewal after the end of a certificate, and a renewal that fails.
 
+use std::time::Duration;
+
 use test_needs::needs;
 
 use super::{EnrollingRealm, FOUNDER};
+use crate::namespaces::{self, in_namespaces};
 use crate::{Folders, Polling, macula, text, until};
 
 const SHORT_LIFETIME: &str = "enrolment.certificate_lifetime=10s";
@@ -51,4 +54,28 @@ fn failing_renewal_is_a_finding_until_an_issuer_is_back() {
         !realm.ask("node", &["status"]).to_string().contains("certificate_renewal_failing")
     });
     realm.until_mesh_of(&[FOUNDER, "node"]);
+}
+
+#[needs(slow_tier, namespaces)]
+#[test]
+fn reload_keeps_a_renewed_certificate_that_cannot_be_saved() {
+    in_namespaces(|| {
+        let settings = ["enrolment.certificate_lifetime=20s", "enrolment.grace_period=1s"];
+        let (realm, _founder) = EnrollingRealm::start(Folders::new("renew-unsaved"), &settings);
+        assert!(realm.try_enrol("node", &realm.invite("node", &[])).status.success());
+        // A mount point cannot be replaced.
+        let file = realm.folders.at("node/node.pem");
+        namespaces::run("mount", &["--bind", &file, &file]);
+
+        let node = realm.run("node");
+        realm.until_finding("node", "cannot save the renewed certificate");
+        until_expired(&realm, "node");
+        std::thread::sleep(Duration::from_secs(2));
+        node.signal("HUP");
+        node.wait_for_log("reloaded");
+
+        let status = realm.ask("node", &["status"]).to_string();
+        namespaces::run("umount", &[&file]);
+        assert!(!status.contains("certificate_expired"), "{status}");
+    });
 }

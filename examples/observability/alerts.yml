@@ -97,7 +97,7 @@ groups:
           summary: "{{ $labels.instance }} needs a new certificate file: {{ $labels.kind }}"
           action: "`macula status` on that machine names the file and the date. The node loads a renewed file by itself."
       - alert: MaculaCertificateRenewalFailing
-        expr: macula_node_finding{kind="certificate_renewal_failing"} == 1
+        expr: macula_node_finding{kind=~"certificate_renewal_failing"} == 1
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -2,7 +2,6 @@
 
 mod compat;
 pub(crate) mod damage;
-mod enrol;
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
@@ -26,7 +25,6 @@ use crate::os::HAS_ADVISORY_LOCKS;
 
 pub use macula_core::identity::{Keypair, SpkiPin};
 
-pub use self::enrol::enrol_from_environment;
 #[doc(inline)]
 pub use macula_infra::enrolment::{
     Config as EnrolmentConfig, Error as EnrolmentError, InvalidEnrolmentToken,
@@ -34,8 +32,6 @@ pub use macula_infra::enrolment::{
 
 #[doc(hidden)]
 pub use self::compat::Mode;
-#[doc(hidden)]
-pub use self::enrol::{Applicant, enrol_by_configuration};
 #[doc(hidden)]
 pub use macula_infra::enrolment::{Enrolled, EnrolmentToken, HeldList, SignedList};
 
@@ -477,7 +473,7 @@ fn read_identity(folder: &Path) -> Result<KeyAndChain, Error> {
     Ok(KeyAndChain { key, chain })
 }
 
-fn certificates(path: &Path) -> Result<Vec<Certificate>, Error> {
+pub(crate) fn certificates(path: &Path) -> Result<Vec<Certificate>, Error> {
     let text = read_public(path)?;
     Certificate::read_pem_bundle(&text)
         .map_err(|source| Error::Malformed { path: path.to_owned(), source })

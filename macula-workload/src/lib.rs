@@ -510,6 +510,7 @@ pub mod admin;
 mod api;
 mod compat;
 pub mod config;
+pub mod enrolment;
 pub mod entity;
 mod error;
 mod error_text;

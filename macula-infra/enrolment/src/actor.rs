@@ -16,7 +16,7 @@ use ractor::Actor;
 
 use crate::client::{Enrolment, Shared};
 use crate::proto::{EncodedList, Input, ListSpread, Output};
-use crate::{issuer, renewal, session};
+use crate::{issuer, renewal, session, standing};
 
 /// Maximum number of queued messages. The senders of further ones repeat them.
 const INBOX_LEN_MAX: usize = 1_024;
@@ -72,8 +72,9 @@ pub fn certificates_worker(enrolment: Enrolment) -> Result<ChildSpec, InvalidId>
                 tokio::select! {
                     biased;
                     () = follow_credentials(&shared) => {}
-                    () = issuer::upkeep::run(&shared) => {}
+                    () = issuer::upkeep::run(&shared.local, shared.issuer.subscribe()) => {}
                     () = renewal::run(&shared) => {}
+                    () = standing::run(&shared) => {}
                     () = keep_lists_saved(&shared) => {}
                 }
             }
@@ -103,7 +104,7 @@ async fn keep_lists_saved(shared: &Shared) {
     let credentials = shared.credentials();
     let mut changes = credentials.changes();
     loop {
-        if let Err(error) = shared.save_lists().await {
+        if let Err(error) = shared.local.save_lists().await {
             let reason = format!("cannot save the revocation lists: {error}");
             let remedy = "make `node.data_folder` writable; until then, a restart forgets these lists until the first peer sends them";
             let _degraded = credentials.conditions().degrade("identity", reason, remedy);

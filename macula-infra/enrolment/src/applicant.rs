@@ -52,7 +52,8 @@ pub async fn enrol(
     let name = token.node_name(key.node_id());
     let request = certificate_request(key, Some(&name), &[]).map_err(Error::invalid)?;
     let request = IssuerRequest::Enrol { proof: token.prove(request) };
-    let accept = |issued| verify_enrolment(token, key.node_id(), &issued);
+    let accept =
+        |response: IssuerResult| verify_enrolment(token, key.node_id(), &response?.into_issued()?);
 
     let began_at = TokioClock.now();
     let mut failures = 0_u32;
@@ -74,13 +75,13 @@ pub async fn enrol(
     }
 }
 
-/// Asks the member at one address after the other, until `accept` takes a certificate or an error is final.
+/// Asks the member at one address after the other, until `accept` takes a response or returns a final error.
 pub(crate) async fn ask_members<T>(
     key: &Keypair,
     realm_keys: &[NodeId],
     addresses: &[SocketAddr],
     request: &IssuerRequest,
-    accept: impl Fn(IssuedChain) -> Result<T, Error>,
+    accept: impl Fn(IssuerResult) -> Result<T, Error>,
 ) -> Result<T, Error> {
     let credentials =
         Credentials::of_applicant(key, realm_keys.to_vec()).map_err(Error::invalid)?;
@@ -89,7 +90,7 @@ pub(crate) async fn ask_members<T>(
     let mut failure: Option<Error> = None;
     for address in addresses.iter().take(ADDRESSES_MAX) {
         let response = ask_member(&credentials, *address, &request).await;
-        match response.and_then(|response| accept(response.into_issued()?)) {
+        match accept(response) {
             Err(error) if !error.is_final() => {
                 failure = Some(match failure {
                     Some(earlier) => earlier.or_later(error),

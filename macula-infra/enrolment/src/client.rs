@@ -12,23 +12,21 @@ use macula_core::identity::{Certificate, NodeId, digest};
 use macula_core::network::OPERATOR;
 use macula_core::rate_limit::{FullTablePolicy, PeerRateLimiter, TokenBucket, TokenRate};
 use macula_core::wire::{Limits, encode, from_body};
-use macula_infra_discovery::bootstrap;
-use macula_infra_discovery::membership::Membership;
 use macula_infra_peers::actor_inbox::ActorSender;
 use macula_infra_peers::link::{ConnId, PeerConnection};
 use macula_infra_peers::pool::Pool;
 use macula_infra_transport::applicant::MESSAGE_LEN_MAX;
-use macula_infra_transport::tls::{ApplicantHandler, Credentials, ListId};
+use macula_infra_transport::tls::{ApplicantHandler, Credentials};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 
-use crate::config::Config;
+use crate::calls::OpenCalls;
 use crate::error::Error;
-use crate::files::{EnrolmentFiles, SavedLists};
-use crate::issuer::{IssuerAuthority, Requester};
+use crate::files::SavedLists;
+use crate::issuer::{IssuerAuthority, RequestSender};
+use crate::local::{EnrolmentParts, LocalState};
 use crate::proto::Input;
-use crate::registry::{IssuerRegistry, RecordStore};
-use crate::session;
+use crate::registry::RecordStore;
 use crate::wire::{IssuerRequest, IssuerResponse, IssuerResult};
 
 /// Time in which one issuer has to connect and respond. Two silent issuers leave an applicant the time for a third.
@@ -46,23 +44,6 @@ const NETWORK_RATE: TokenRate = TokenRate { per_s: 6, burst: 50 };
 /// Maximum number of networks whose rates a node tracks.
 const NETWORKS_MAX: usize = 1_024;
 
-/// Dependencies of the enrolment.
-#[derive(Debug)]
-pub struct EnrolmentParts {
-    /// Certificate and trust of the node.
-    pub credentials: Credentials,
-    /// Members of the mesh.
-    pub membership: Membership,
-    /// Seeds, at which a node with an expired certificate asks for a new one.
-    pub bootstrap: bootstrap::Config,
-    /// Realm whose names the node uses.
-    pub mesh_realm: String,
-    /// Settings of the service.
-    pub config: Config,
-    /// Files of the node.
-    pub files: EnrolmentFiles,
-}
-
 /// Handle to the enrolment of a node. Clones share it.
 #[derive(derive_more::Debug, Clone)]
 #[debug("Enrolment {{ .. }}")]
@@ -70,10 +51,9 @@ pub struct Enrolment(pub(crate) Arc<Shared>);
 
 /// State that outlives the incarnations of the actors.
 pub(crate) struct Shared {
-    pub(crate) parts: EnrolmentParts,
-    /// The pool and the store refer back to this service, so they come later and are removed at the node's end.
+    pub(crate) local: LocalState,
+    /// The pool refers back to this service, so it comes later and is removed at the node's end.
     pool: RwLock<Option<Pool>>,
-    store: RwLock<Option<IssuerRegistry>>,
     /// Authority of this node, while it is an issuer.
     pub(crate) issuer: watch::Sender<Option<Arc<IssuerAuthority>>>,
     pub(crate) requests: Arc<Semaphore>,
@@ -82,23 +62,20 @@ pub(crate) struct Shared {
     pub(crate) spread: ActorSender<Input>,
     /// Connections to trusted peers.
     pub(crate) links: Mutex<BTreeMap<ConnId, Weak<PeerConnection>>>,
+    pub(crate) calls: OpenCalls,
     /// Time of the last change of this node's certificate.
     pub(crate) renewed_at: Mutex<Option<Instant>>,
     /// Reason why the renewal keeps failing.
     pub(crate) renewal_failure: Mutex<Option<Error>>,
-    /// Numbers of the lists in the node's file. The lock is held during a write, so that the newest lists are written last.
-    saved_lists: tokio::sync::Mutex<BTreeMap<ListId, u64>>,
 }
 
 impl Enrolment {
     /// Creates the enrolment of a node, whose credentials have the [saved lists](SavedLists) already.
     #[must_use]
     pub fn new(parts: EnrolmentParts) -> Self {
-        let saved_lists = parts.credentials.revocations().numbers();
         let shared = Arc::new(Shared {
-            parts,
+            local: LocalState::new(parts),
             pool: RwLock::default(),
-            store: RwLock::default(),
             issuer: watch::Sender::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             applicants: Mutex::new(TokenBucket::full(TokioClock.now(), APPLICANT_RATE)),
@@ -111,11 +88,11 @@ impl Enrolment {
             links: Mutex::default(),
             renewed_at: Mutex::default(),
             renewal_failure: Mutex::default(),
-            saved_lists: saved_lists.into(),
+            calls: OpenCalls::default(),
         });
 
         let handler: Weak<Shared> = Arc::downgrade(&shared);
-        shared.parts.credentials.serve_applicants(handler);
+        shared.credentials().serve_applicants(handler);
         Self(shared)
     }
 
@@ -126,19 +103,19 @@ impl Enrolment {
 
     /// Connects the service to the key-value store.
     pub fn connect_store(&self, store: Arc<dyn RecordStore>) {
-        *self.0.store.write() = Some(IssuerRegistry(store));
+        self.0.local.set_store(Some(store));
     }
 
     /// Breaks the reference cycles with the pool and the store, after the node has ended.
     pub fn disconnect(&self) {
         *self.0.pool.write() = None;
-        *self.0.store.write() = None;
+        self.0.local.set_store(None);
     }
 
     /// Reads the file of the revocation lists.
     #[must_use]
     pub fn saved_lists(&self) -> SavedLists {
-        SavedLists::read(self.0.parts.files.lists.as_deref())
+        SavedLists::read(self.0.local.parts.files.lists.as_deref())
     }
 
     /// Makes this node an issuer by a certificate of its realm, or ends that with `None`.
@@ -178,7 +155,7 @@ impl Enrolment {
 
 impl Shared {
     pub(crate) const fn credentials(&self) -> &Credentials {
-        &self.parts.credentials
+        self.local.credentials()
     }
 
     pub(crate) fn pool(&self) -> Result<Pool, Error> {
@@ -188,13 +165,8 @@ impl Shared {
             .ok_or_else(|| Error::Unavailable("the node has stopped".to_owned()))
     }
 
-    pub(crate) fn registry(&self) -> Result<IssuerRegistry, Error> {
-        let missing = || Error::Unavailable("this node has no key-value store".to_owned());
-        self.store.read().clone().ok_or_else(missing)
-    }
-
     pub(crate) fn outdated_members(&self) -> Vec<NodeId> {
-        let membership = &self.parts.membership;
+        let membership = &self.local.parts.membership;
         let is_outdated = |node: &NodeId| {
             let release = membership.version_of(*node).unwrap_or_default();
             ["0.1.", "0.2.", "0.3.", "0.4."].iter().any(|earlier| release.starts_with(earlier))
@@ -207,25 +179,13 @@ impl Shared {
             .collect()
     }
 
-    /// Writes the revocation lists to their file, unless it has them.
-    pub(crate) async fn save_lists(&self) -> Result<(), Error> {
-        let mut saved = self.saved_lists.lock().await;
-        let revocations = self.credentials().revocations();
-        let numbers = revocations.numbers();
-        if numbers != *saved {
-            self.parts.files.save_lists(&revocations).await?;
-            *saved = numbers;
-        }
-        Ok(())
-    }
-
     /// Returns the issuers that may be running, in the order in which this node asks them.
     pub(crate) fn issuers(&self) -> Vec<NodeId> {
         let own = self.credentials().node();
         let revocations = self.credentials().revocations();
         let others = revocations.issuers().map(|scope| scope.node).filter(|node| *node != own);
         let mut issuers: Vec<NodeId> =
-            others.filter(|node| self.parts.membership.is_member(*node)).collect();
+            others.filter(|node| self.local.parts.membership.is_member(*node)).collect();
 
         // Each node has an order of its own, which spreads the load.
         issuers.sort_by_key(|issuer| digest(&[*own.as_bytes(), *issuer.as_bytes()].concat()));
@@ -255,14 +215,16 @@ impl Shared {
         let asked = async {
             if issuer == self.credentials().node() {
                 // The owner of this node has the issuer's key, so a role would protect nothing.
-                return self.serve(Requester { node: issuer, is_operator: true }, request).await;
+                return self
+                    .serve(RequestSender { node: issuer, is_operator: true }, request)
+                    .await;
             }
 
             let unreachable = |error| {
                 Error::Unavailable(format!("cannot reach the issuer {}: {error}", issuer.short()))
             };
             let link = self.pool()?.link(issuer).await.map_err(unreachable)?;
-            session::call(link.link(), request).await
+            self.calls.call(link.link(), request).await
         };
 
         let silent =
@@ -273,11 +235,11 @@ impl Shared {
     /// Responds to a request as an issuer.
     pub(crate) async fn serve(
         &self,
-        requester: Requester,
+        requester: RequestSender,
         request: &IssuerRequest,
     ) -> IssuerResult {
         let issuer = self.issuer.borrow().clone().ok_or(Error::NoIssuer)?;
-        issuer.serve(self, requester, request).await
+        issuer.serve(&self.local, requester, request).await
     }
 
     async fn serve_applicant(&self, from: IpAddr, request: &[u8]) -> IssuerResult {
@@ -287,6 +249,9 @@ impl Shared {
 
         let request: IssuerRequest = from_body(request, &Limits::for_body(MESSAGE_LEN_MAX))
             .map_err(|_malformed| Error::invalid("the request is malformed"))?;
+        if let IssuerRequest::Standing { request, chain } = &request {
+            return self.local.lists_that_revoke(request, chain).map(IssuerResponse::Lists);
+        }
         // Any other request would reach the issuer with the rights of this node.
         if !request.proves_itself() {
             return Err(Error::Forbidden);

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use macula_core::identity::Certificate;
-use macula_core::identity::file::{FileError, write_public};
+use macula_core::identity::file::{FileError, read_public, write_public};
 use macula_core::threads::spawn_blocking;
 use macula_core::wire::{decode, encode};
 use macula_infra_transport::tls::{Credentials, RevocationSet, SignedList};
@@ -20,6 +20,13 @@ pub struct EnrolmentFiles {
 }
 
 impl EnrolmentFiles {
+    /// Returns the certificate of the node as its file has it now.
+    pub(crate) async fn read_leaf(&self) -> Option<Certificate> {
+        let path = self.certificate.clone()?;
+        let text = spawn_blocking(move || read_public(&path)).await.ok()?.ok()?;
+        Certificate::read_pem_bundle(&text).ok()?.into_iter().next()
+    }
+
     pub(crate) async fn save_chain(&self, chain: &[Certificate]) -> Result<(), Error> {
         let text: String = chain.iter().map(Certificate::to_pem).collect();
         write(self.certificate.clone(), text.into_bytes()).await

@@ -21,8 +21,8 @@ use parking_lot::Mutex;
 
 use self::records::UnrecordedChains;
 pub(crate) use self::records::subject_of;
-use crate::client::Shared;
 use crate::error::Error;
+use crate::local::LocalState;
 use crate::metrics;
 use crate::wire::{
     IssuedChain, IssuerRequest, IssuerResponse, IssuerResult, WireChain, certificates, to_wire,
@@ -42,7 +42,7 @@ const LIST_VALIDITY: Duration = DAY.saturating_mul(3_650);
 
 /// Node from which an issuer has a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Requester {
+pub(crate) struct RequestSender {
     pub(crate) node: NodeId,
     /// True if the node may invite and revoke other nodes.
     pub(crate) is_operator: bool,
@@ -102,16 +102,16 @@ impl IssuerAuthority {
     /// Responds to a request, and records it in the metrics and the audit.
     pub(crate) async fn serve(
         &self,
-        shared: &Shared,
-        requester: Requester,
+        local: &LocalState,
+        requester: RequestSender,
         request: &IssuerRequest,
     ) -> IssuerResult {
-        let result = self.decide(shared, requester, request).await;
+        let result = self.decide(local, requester, request).await;
 
         let action = request.label();
         ::metrics::counter!(metrics::REQUESTS, "request" => action, "result" => metrics::result_label(&result))
             .increment(1);
-        let credentials = shared.credentials();
+        let credentials = local.credentials();
         let name = audited_subject(request, &result);
         match &result {
             // Strangers can cause refusals, so these go where a flood displaces no change.
@@ -130,34 +130,35 @@ impl IssuerAuthority {
 
     async fn decide(
         &self,
-        shared: &Shared,
-        requester: Requester,
+        local: &LocalState,
+        requester: RequestSender,
         request: &IssuerRequest,
     ) -> IssuerResult {
         if !request.proves_itself() && !requester.is_operator {
             return Err(Error::Forbidden);
         }
         // An issuer has a list unless the realm has revoked it.
-        if !shared.credentials().revocations().is_issuer(self.scope.node) {
-            self.sign_list(shared.credentials(), &[], 0)?;
+        if !local.credentials().revocations().is_issuer(self.scope.node) {
+            self.sign_list(local.credentials(), &[], 0)?;
         }
 
         match request {
             IssuerRequest::Enrol { proof } => {
-                self.redeem(shared, proof).await.map(IssuerResponse::Issued)
+                self.redeem(local, proof).await.map(IssuerResponse::Issued)
             }
             IssuerRequest::Renew { request, chain } => {
-                self.renew(shared, request, chain).map(IssuerResponse::Issued)
+                self.renew(local, request, chain).map(IssuerResponse::Issued)
             }
+            IssuerRequest::Standing { .. } => Err(Error::invalid("only applicants ask this")),
             IssuerRequest::Invite { terms, valid_for_s } => {
-                self.invite(shared, terms, *valid_for_s).await
+                self.invite(local, terms, *valid_for_s).await
             }
-            IssuerRequest::Withdraw { name } => invitations::withdraw(shared, name).await,
+            IssuerRequest::Withdraw { name } => invitations::withdraw(local, name).await,
             IssuerRequest::Revoke { node, roles, serials } => {
-                self.revoke(shared.credentials(), *node, roles.as_deref(), serials)?;
+                self.revoke(local.credentials(), *node, roles.as_deref(), serials)?;
                 let unsaved =
                     |error| Error::Unknown(format!("the issuer cannot save its list: {error}"));
-                shared.save_lists().await.map_err(unsaved)?;
+                local.save_lists().await.map_err(unsaved)?;
                 Ok(IssuerResponse::Revoked)
             }
         }
@@ -166,11 +167,11 @@ impl IssuerAuthority {
     /// Issues a certificate with the name and the roles of a present one.
     fn renew(
         &self,
-        shared: &Shared,
+        local: &LocalState,
         request: &[u8],
         chain: &WireChain,
     ) -> Result<IssuedChain, Error> {
-        let credentials = shared.credentials();
+        let credentials = local.credentials();
         let requested = read_certificate_request(request).map_err(Error::invalid)?;
         let present = certificates(chain)?;
         let leaf =
@@ -196,7 +197,7 @@ impl IssuerAuthority {
         let now = credentials.now();
         let ends = present.iter().filter_map(|one| Some(one.parse().ok()?.validity.not_after));
         let ends_at = ends.min().unwrap_or_default();
-        let renewable_until = ends_at.saturating_add(shared.parts.config.grace_period);
+        let renewable_until = ends_at.saturating_add(local.parts.config.grace_period);
         // The realm has given an issuer its own roles for as long as it may issue.
         if now > renewable_until && subject.node != self.scope.node {
             let renewable_until = renewable_until.as_secs();
@@ -206,18 +207,18 @@ impl IssuerAuthority {
             return Err(self.ending(now));
         }
 
-        let chain = self.issue(shared, &subject)?;
+        let chain = self.issue(local, &subject)?;
         self.unrecorded.add(subject, chain.clone());
         Ok(IssuedChain { chain, authorities: Vec::new(), issuer_clock: now.as_secs() })
     }
 
     /// Signs the certificate of a node, and returns it with that of this issuer.
-    fn issue(&self, shared: &Shared, subject: &NodeSubject) -> Result<WireChain, Error> {
-        let now = shared.credentials().now();
+    fn issue(&self, local: &LocalState, subject: &NodeSubject) -> Result<WireChain, Error> {
+        let now = local.credentials().now();
         self.check_validity(now)?;
 
         // The certificate begins as early as it can, so that a node whose clock is behind accepts it.
-        let not_after = now.saturating_add(shared.parts.config.certificate_lifetime);
+        let not_after = now.saturating_add(local.parts.config.certificate_lifetime);
         let valid = Validity { not_after: not_after.min(self.validity.not_after), ..self.validity };
         // Nodes that have enrolled together renew between 45 and 50 % of the lifetime.
         let [spread, ..] = *subject.node.as_bytes();

@@ -14,6 +14,7 @@
 
 mod actor;
 mod applicant;
+mod calls;
 mod client;
 mod config;
 mod error;
@@ -21,26 +22,29 @@ mod files;
 #[cfg(feature = "test-util")]
 pub mod fuzz;
 mod issuer;
+mod local;
 pub mod metrics;
 mod operator;
 mod proto;
 mod registry;
 mod renewal;
 mod session;
+mod standing;
 mod token;
 mod wire;
 
 pub use actor::{certificates_worker, revocations_worker};
 pub use applicant::{Enrolled, enrol};
-pub use client::{Enrolment, EnrolmentParts};
+pub use client::Enrolment;
 pub use config::Config;
 pub use error::Error;
 pub use files::{EnrolmentFiles, SavedLists};
+pub use local::EnrolmentParts;
 pub use macula_infra_transport::tls::{HeldList, ListId, ListRefusal, SignedList};
 pub use operator::{
     CertificateState, CertifiedNode, Invitation, IssuedCertificates, OpenInvitation,
 };
-pub use registry::{RecordChange, RecordPage, RecordStore, StoredRecord};
+pub use registry::{RecordChange, RecordPage, RecordStore, VersionedRecord};
 pub use session::EnrolmentService;
 pub use token::{EnrolmentToken, InvalidEnrolmentToken};
 

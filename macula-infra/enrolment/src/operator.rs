@@ -14,7 +14,7 @@ use macula_infra_transport::tls::PeerVerifyError;
 use crate::client::{Enrolment, Shared};
 use crate::error::Error;
 use crate::issuer::subject_of;
-use crate::registry::CertificateRecord;
+use crate::registry::CertifiedNodeRecord;
 use crate::token::{EnrolmentToken, SEEDS_MAX};
 use crate::wire::{InvitationTerms, IssuerRequest, IssuerResponse, not_understood, to_wire};
 
@@ -145,8 +145,8 @@ impl Enrolment {
         };
 
         // The store has neither the certificates of the realm's key, nor the very latest renewals.
-        let members = shared.parts.membership.certificates().into_values();
-        records.extend(members.chain(credentials.own_chain()).map(|chain| CertificateRecord {
+        let members = shared.local.parts.membership.certificates().into_values();
+        records.extend(members.chain(credentials.own_chain()).map(|chain| CertifiedNodeRecord {
             chain: to_wire(&chain),
             earlier_serials: Vec::new(),
             token: None,
@@ -226,7 +226,7 @@ impl CertifiedNode {
 }
 
 /// Returns the node of a record, unless the realm has not issued its certificate.
-fn certified_node(shared: &Shared, record: &CertificateRecord) -> Option<CertifiedNode> {
+fn certified_node(shared: &Shared, record: &CertifiedNodeRecord) -> Option<CertifiedNode> {
     let credentials = shared.credentials();
     let (subject, valid) = subject_of(&record.chain)?;
     let state = match credentials.verify_at_any_time(&record.chain) {
@@ -249,13 +249,13 @@ fn certified_node(shared: &Shared, record: &CertificateRecord) -> Option<Certifi
     })
 }
 
-async fn recorded_certificates(shared: &Shared) -> Result<Vec<CertificateRecord>, Error> {
-    let records = shared.registry()?.certificates().await?;
+async fn recorded_certificates(shared: &Shared) -> Result<Vec<CertifiedNodeRecord>, Error> {
+    let records = shared.local.registry()?.certificates().await?;
     Ok(records.into_iter().filter_map(|read| read.value).collect())
 }
 
 async fn open_invitations(shared: &Shared) -> Result<Vec<OpenInvitation>, Error> {
-    let records = shared.registry()?.invitations().await?;
+    let records = shared.local.registry()?.invitations().await?;
     let revocations = shared.credentials().revocations();
     let now = shared.credentials().now();
 
@@ -299,7 +299,7 @@ fn new_token(
     }
 
     // A node takes the name of its realm from the first authority, unless its configuration has another.
-    let mesh_realm = &shared.parts.mesh_realm;
+    let mesh_realm = &shared.local.parts.mesh_realm;
     let is_default = authorities.first().is_some_and(|first| first.common_name == *mesh_realm);
     let mesh_realm = (!is_default).then(|| mesh_realm.clone());
 
@@ -310,7 +310,7 @@ fn new_token(
 
 /// Returns the addresses of the running issuers: first the best one of each, so that the token outlasts the loss of one.
 fn issuer_addresses(shared: &Shared) -> Vec<Seed> {
-    let membership = &shared.parts.membership;
+    let membership = &shared.local.parts.membership;
     let mut ranked = Vec::new();
     for issuer in shared.issuers() {
         let addresses = match membership.contact(issuer) {

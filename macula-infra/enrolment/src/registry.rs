@@ -23,7 +23,7 @@ const INVITATION_CONTEXT: &str = "macula invitation";
 /// The key-value store, as issuers use it. Reads are linearizable.
 pub trait RecordStore: Debug + Send + Sync {
     /// Reads a key.
-    fn get<'a>(&'a self, key: &'a str) -> BoxedFuture<'a, Result<Option<StoredRecord>, Error>>;
+    fn get<'a>(&'a self, key: &'a str) -> BoxedFuture<'a, Result<Option<VersionedRecord>, Error>>;
 
     /// Reads the next keys with a prefix, in their order.
     fn list<'a>(
@@ -38,7 +38,7 @@ pub trait RecordStore: Debug + Send + Sync {
 
 /// Key of the store with its value.
 #[derive(Debug, Clone)]
-pub struct StoredRecord {
+pub struct VersionedRecord {
     /// The key.
     pub key: String,
     /// The value.
@@ -51,7 +51,7 @@ pub struct StoredRecord {
 #[derive(Debug, Clone)]
 pub struct RecordPage {
     /// The keys, in their order.
-    pub records: Vec<StoredRecord>,
+    pub records: Vec<VersionedRecord>,
     /// True if further keys follow.
     pub has_more: bool,
 }
@@ -104,7 +104,7 @@ impl InvitationRecord {
 
 /// Value of the key of a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct CertificateRecord {
+pub(crate) struct CertifiedNodeRecord {
     pub(crate) chain: WireChain,
     /// Serial numbers of the certificates before, the latest first. Nodes of earlier releases revoke by whole numbers.
     pub(crate) earlier_serials: Vec<Bytes>,
@@ -112,7 +112,7 @@ pub(crate) struct CertificateRecord {
     pub(crate) token: Option<NodeId>,
 }
 
-impl CertificateRecord {
+impl CertifiedNodeRecord {
     /// Returns the serial numbers of the node's last certificates, the latest first.
     pub(crate) fn serials(&self) -> Vec<Bytes> {
         let leaf = self.chain.first().and_then(|der| Certificate::from_der(der.as_ref()).ok());
@@ -132,7 +132,7 @@ pub(crate) struct ReadRecord<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> ReadRecord<T> {
-    fn of(stored: StoredRecord) -> Self {
+    fn of(stored: VersionedRecord) -> Self {
         Self { key: stored.key, revision: Some(stored.revision), value: decode(&stored.value).ok() }
     }
 
@@ -159,7 +159,7 @@ impl IssuerRegistry {
     }
 
     /// Reads the record of a name. Since the name is the key, two issuers cannot give it to two nodes.
-    pub(crate) async fn named(&self, name: &str) -> Result<ReadRecord<CertificateRecord>, Error> {
+    pub(crate) async fn named(&self, name: &str) -> Result<ReadRecord<CertifiedNodeRecord>, Error> {
         self.read(format!("{ENROLMENT_KEYS}nodes/{name}")).await
     }
 
@@ -167,7 +167,7 @@ impl IssuerRegistry {
     pub(crate) async fn unnamed(
         &self,
         subject: &NodeSubject,
-    ) -> Result<ReadRecord<CertificateRecord>, Error> {
+    ) -> Result<ReadRecord<CertifiedNodeRecord>, Error> {
         // No name has a dot.
         self.read(format!("{ENROLMENT_KEYS}nodes/.{}", subject.node)).await
     }
@@ -176,7 +176,7 @@ impl IssuerRegistry {
         self.read_all(&format!("{ENROLMENT_KEYS}invitations/")).await
     }
 
-    pub(crate) async fn certificates(&self) -> Result<Vec<ReadRecord<CertificateRecord>>, Error> {
+    pub(crate) async fn certificates(&self) -> Result<Vec<ReadRecord<CertifiedNodeRecord>>, Error> {
         self.read_all(&format!("{ENROLMENT_KEYS}nodes/")).await
     }
 

@@ -15,10 +15,13 @@ use crate::applicant::ask_members;
 use crate::client::Shared;
 use crate::error::Error;
 use crate::metrics;
-use crate::wire::{IssuedChain, IssuerRequest, WireChain, certificates, to_wire};
+use crate::wire::{IssuedChain, IssuerRequest, IssuerResult, WireChain, certificates, to_wire};
 
 /// Maximum time between two looks at the wall clock, which can jump, or run on while the machine sleeps.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// Time in which a node loads a changed file.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Number of failures in a row from which the renewal counts as failing.
 const FAILURES_REPORTED_MIN: u32 = 3;
@@ -51,7 +54,7 @@ impl RenewableCertificate {
 
 /// Renews the certificate whenever it is due, until the future is dropped.
 pub(crate) async fn run(shared: &Shared) {
-    if !shared.parts.config.renew {
+    if !shared.local.parts.config.renew {
         return std::future::pending().await;
     }
 
@@ -60,6 +63,7 @@ pub(crate) async fn run(shared: &Shared) {
     let mut failures = 0_u32;
     // Condition of a certificate that is in use, and not in its file.
     let mut _unsaved = None;
+    let mut noticed = shared.local.parts.files.read_leaf().await;
     loop {
         changes.mark_unchanged();
         let certificate = RenewableCertificate::of(shared);
@@ -73,11 +77,15 @@ pub(crate) async fn run(shared: &Shared) {
         };
 
         let result = renew(shared, &own).await;
+        if is_replaced_by_operator(shared, &own, &mut noticed).await {
+            continue;
+        }
+        let result = result.and_then(|chain| adopt(shared, chain));
         ::metrics::counter!(metrics::RENEWALS, "result" => metrics::result_label(&result))
             .increment(1);
         let error = match result {
             Ok(chain) => {
-                let saved = shared.parts.files.save_chain(&chain).await;
+                let saved = shared.local.parts.files.save_chain(&chain).await;
                 _unsaved = saved.err().map(|error| {
                     let reason = format!("cannot save the renewed certificate: {error}");
                     let remedy = "make `tls.directory` writable: a node that restarts after the grace period of the saved certificate stays out";
@@ -110,26 +118,56 @@ fn report_failure(shared: &Shared, failures: u32, error: Error) {
     *reported = Some(error);
 }
 
-/// Gets a new certificate, and puts it into effect.
+/// Gets a new certificate.
 async fn renew(shared: &Shared, own: &RenewableCertificate) -> Result<Vec<Certificate>, Error> {
     let credentials = shared.credentials();
     let key = credentials.keypair();
     let request = certificate_request(key, own.subject.name.as_deref(), &own.subject.roles);
     let request = request.map_err(Error::invalid)?.into();
     let request = IssuerRequest::Renew { request, chain: own.chain.clone() };
-    let accept = |issued: IssuedChain| verify_renewal(shared, &own.subject, &issued);
+    let accept =
+        |response: IssuerResult| verify_renewal(shared, &own.subject, &response?.into_issued()?);
 
-    let as_member = shared.ask_issuers(&request, |response| accept(response.into_issued()?)).await;
-    let chain = match as_member {
-        Ok(chain) => chain,
-        Err(error) if error.is_final() || !is_cut_off(shared, own) => return Err(error),
+    let as_member = shared.ask_issuers(&request, |response| accept(Ok(response))).await;
+    match as_member {
+        Ok(chain) => Ok(chain),
+        Err(error) if error.is_final() || !is_cut_off(shared, own) => Err(error),
         Err(error) => {
             let addresses = member_addresses(shared).await;
             let applied = ask_members(key, &realm_keys(shared), &addresses, &request, accept).await;
-            applied.map_err(|later| if later.is_final() { later } else { error.or_later(later) })?
+            applied.map_err(|later| if later.is_final() { later } else { error.or_later(later) })
         }
-    };
+    }
+}
 
+/// Returns true if the operator has put another certificate into the file, and gives the node the time to load it.
+///
+/// The node may never load that certificate. So each one counts only once, and `noticed` has the last one.
+async fn is_replaced_by_operator(
+    shared: &Shared,
+    own: &RenewableCertificate,
+    noticed: &mut Option<Certificate>,
+) -> bool {
+    let credentials = shared.credentials();
+    let mut changes = credentials.changes();
+    let is_in_use = |der: &[u8]| own.chain.first().is_some_and(|leaf| leaf == der);
+    let in_file = shared.local.parts.files.read_leaf().await.filter(|leaf| !is_in_use(leaf.der()));
+    if in_file.is_none() || in_file == *noticed {
+        return false;
+    }
+
+    *noticed = in_file;
+    let is_loaded = |_generation: &u64| {
+        credentials
+            .own_chain()
+            .is_some_and(|chain| !chain.first().is_some_and(|leaf| is_in_use(leaf)))
+    };
+    tokio::time::timeout(LOAD_TIMEOUT, changes.wait_for(is_loaded)).await.is_ok()
+}
+
+/// Puts a new certificate into effect.
+fn adopt(shared: &Shared, chain: Vec<Certificate>) -> Result<Vec<Certificate>, Error> {
+    let credentials = shared.credentials();
     credentials.set_chain(chain.clone()).map_err(Error::invalid)?;
     let until = format_date(credentials.valid_until().as_secs());
     tracing::info!(%until, "renewed the certificate of this node");
@@ -138,7 +176,8 @@ async fn renew(shared: &Shared, own: &RenewableCertificate) -> Result<Vec<Certif
 
 /// Returns true if the members may be refusing this node, so that it has to ask as an applicant.
 fn is_cut_off(shared: &Shared, own: &RenewableCertificate) -> bool {
-    own.valid.not_after < shared.credentials().now() || shared.parts.membership.members().is_empty()
+    own.valid.not_after < shared.credentials().now()
+        || shared.local.parts.membership.members().is_empty()
 }
 
 /// Checks that a new certificate gives this node what the old one did, and is not due again at once.
@@ -179,14 +218,14 @@ fn verify_renewal(
     Ok(chain)
 }
 
-fn realm_keys(shared: &Shared) -> Vec<NodeId> {
+pub(crate) fn realm_keys(shared: &Shared) -> Vec<NodeId> {
     let authorities = shared.credentials().authorities();
     authorities.iter().filter_map(|authority| Some(authority.parse().ok()?.node_id)).collect()
 }
 
 /// Returns the addresses of the seeds, and those that this node remembers of the issuers.
-async fn member_addresses(shared: &Shared) -> Vec<SocketAddr> {
-    let bootstrap = &shared.parts.bootstrap;
+pub(crate) async fn member_addresses(shared: &Shared) -> Vec<SocketAddr> {
+    let bootstrap = &shared.local.parts.bootstrap;
     let mut addresses = resolve_seeds(&bootstrap.seeds, bootstrap.nameserver).await;
     let Ok(pool) = shared.pool() else { return addresses };
 

@@ -3,23 +3,22 @@
 //! Access rules do not apply to these frames, because a node that may call nothing must still renew its certificate and learn
 //! of revocations. Lists, certificates and their requests carry signatures. The other requests need the role `operator`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::rate_limit::{TokenBucket, TokenRate};
-use macula_core::wire::{Frame, HeaderFlags, MessageKind, from_body};
+use macula_core::wire::{Frame, MessageKind, from_body};
 use macula_infra_peers::link::{ConnectionHandler, PeerConnection, ProtocolHandler, SenderRight};
 use macula_infra_transport::lane::Lane;
 use macula_infra_transport::{Closed, PeerRenewal};
 use parking_lot::Mutex;
-use serde::Serialize;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Semaphore;
 
+use crate::calls::send;
 use crate::client::{Enrolment, Shared, is_operator};
 use crate::error::Error;
-use crate::issuer::Requester;
+use crate::issuer::RequestSender;
 use crate::proto::Input;
 use crate::wire::{
     AFTER_RENEWAL, AT_CONNECTION, CHAIN, IssuerRequest, IssuerResult, LISTS, ListMessage, REQUEST,
@@ -74,7 +73,6 @@ impl ProtocolHandler for EnrolmentService {
             shared: Arc::clone(shared),
             budget: Mutex::new(TokenBucket::full(now, FRAME_RATE)),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
-            calls: Mutex::default(),
         })
     }
 }
@@ -83,33 +81,6 @@ struct EnrolmentSession {
     shared: Arc<Shared>,
     budget: Mutex<TokenBucket>,
     requests: Arc<Semaphore>,
-    calls: Mutex<OpenCalls>,
-}
-
-/// Requests of this node that wait for their responses.
-#[derive(Default)]
-struct OpenCalls {
-    last_id: u64,
-    waiting: BTreeMap<u64, oneshot::Sender<IssuerResult>>,
-}
-
-/// Sends a request to the issuer at the other end of a connection, and waits for the response without a time limit.
-pub(crate) async fn call(link: &PeerConnection, request: &IssuerRequest) -> IssuerResult {
-    let session: &EnrolmentSession = link.session(LISTS.0).ok_or(Error::NoIssuer)?;
-    let (sender, response) = oneshot::channel();
-    let id = {
-        let mut calls = session.calls.lock();
-        calls.waiting.retain(|_, caller| !caller.is_closed());
-        calls.last_id += 1;
-        let id = calls.last_id;
-        calls.waiting.insert(id, sender);
-        id
-    };
-
-    send(link, Lane::Rpc, REQUEST, id, request)?;
-    response.await.unwrap_or_else(|_closed| {
-        Err(Error::Unknown("the connection to the issuer has ended".to_owned()))
-    })
 }
 
 /// Sends a message about lists. The state machine repeats what is lost.
@@ -145,19 +116,6 @@ fn on_chain_not_taken(link: &PeerConnection, occasion: u64) {
     if occasion == AFTER_RENEWAL {
         link.drain("renewed certificate");
     }
-}
-
-fn send(
-    link: &PeerConnection,
-    lane: Lane,
-    kind: MessageKind,
-    id: u64,
-    body: &impl Serialize,
-) -> Result<(), Error> {
-    let sent = link.lane(lane).send((kind, HeaderFlags::default(), id), body);
-    sent.map_err(|error| {
-        Error::Unavailable(format!("cannot send to {}: {error}", link.node().short()))
-    })
 }
 
 impl EnrolmentSession {
@@ -216,21 +174,13 @@ impl EnrolmentSession {
         };
 
         let requester =
-            Requester { node: link.node(), is_operator: is_operator(&link.peer().roles) };
+            RequestSender { node: link.node(), is_operator: is_operator(&link.peer().roles) };
         let shared = Arc::clone(&self.shared);
         let in_flight = link.acquire_for_peer();
         drop(tokio::spawn(async move {
             respond(in_flight.link(), shared.serve(requester, &request).await);
             drop((of_connection, of_node));
         }));
-    }
-
-    fn complete(&self, id: u64, result: impl FnOnce() -> IssuerResult) {
-        let caller = self.calls.lock().waiting.remove(&id);
-        if let Some(caller) = caller {
-            // The caller may have timed out.
-            drop(caller.send(result()));
-        }
     }
 }
 
@@ -240,7 +190,7 @@ impl ConnectionHandler for EnrolmentSession {
             LISTS => self.on_list_message(link, &frame),
             CHAIN => self.on_chain(link, &frame),
             REQUEST => self.on_request(link, &frame),
-            RESPONSE => self.complete(frame.id, || {
+            RESPONSE => self.shared.calls.complete(link.id, frame.id, || {
                 from_body(&frame.body, link.limits()).unwrap_or_else(|_later| Err(not_understood()))
             }),
             _ => {}
@@ -253,13 +203,13 @@ impl ConnectionHandler for EnrolmentSession {
                 self.shared.spread.send(Input::Closed { conn: link.id });
             }
             CHAIN => on_chain_not_taken(link, id),
-            REQUEST => self.complete(id, || Err(Error::NoIssuer)),
+            REQUEST => self.shared.calls.complete(link.id, id, || Err(Error::NoIssuer)),
             _ => {}
         }
     }
 
     fn closed(&self, link: &Arc<PeerConnection>, _closed: &Closed) {
-        self.calls.lock().waiting.clear();
+        self.shared.calls.end_all(link.id);
         if self.shared.links.lock().remove(&link.id).is_some() {
             self.shared.spread.send_unbounded(Input::Closed { conn: link.id });
         }

@@ -23,16 +23,16 @@ use macula_infra_transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAu
 use parking_lot::Mutex;
 
 use crate::applicant::verify_enrolment;
-use crate::issuer::Requester;
+use crate::issuer::RequestSender;
 use crate::wire::{IssuerRequest, IssuerResult, WireChain, to_wire};
 use crate::{
     Config, Enrolment, EnrolmentFiles, EnrolmentParts, EnrolmentToken, Error, Invitation,
-    RecordChange, RecordPage, RecordStore, StoredRecord,
+    RecordChange, RecordPage, RecordStore, VersionedRecord,
 };
 
 #[derive(Debug, Default)]
 struct MemoryStore {
-    records: Mutex<BTreeMap<String, StoredRecord>>,
+    records: Mutex<BTreeMap<String, VersionedRecord>>,
     revision: AtomicU64,
     is_down: AtomicBool,
 }
@@ -49,7 +49,7 @@ impl MemoryStore {
 }
 
 impl RecordStore for MemoryStore {
-    fn get<'a>(&'a self, key: &'a str) -> BoxedFuture<'a, Result<Option<StoredRecord>, Error>> {
+    fn get<'a>(&'a self, key: &'a str) -> BoxedFuture<'a, Result<Option<VersionedRecord>, Error>> {
         Box::pin(async move {
             self.reach().await?;
             Ok(self.records.lock().get(key).cloned())
@@ -64,7 +64,7 @@ impl RecordStore for MemoryStore {
     ) -> BoxedFuture<'a, Result<RecordPage, Error>> {
         Box::pin(async move {
             self.reach().await?;
-            let mut records: Vec<StoredRecord> = self.records.lock().values().cloned().collect();
+            let mut records: Vec<VersionedRecord> = self.records.lock().values().cloned().collect();
             records.retain(|record| {
                 record.key.starts_with(prefix) && Some(record.key.as_str()) > after
             });
@@ -89,7 +89,7 @@ impl RecordStore for MemoryStore {
             for RecordChange { key, value, .. } in changes {
                 match value {
                     Some(value) => {
-                        records.insert(key.clone(), StoredRecord { key, value, revision })
+                        records.insert(key.clone(), VersionedRecord { key, value, revision })
                     }
                     None => records.remove(&key),
                 };
@@ -210,7 +210,7 @@ async fn invite(issuer: &Enrolment, name: &str, roles: &[&str], uses_max: u32) -
 
 /// Sends a request as a member without a role does.
 async fn send(issuer: &Enrolment, request: &IssuerRequest) -> IssuerResult {
-    issuer.0.serve(Requester { node: key(250).node_id(), is_operator: false }, request).await
+    issuer.0.serve(RequestSender { node: key(250).node_id(), is_operator: false }, request).await
 }
 
 fn enrol_request(token: &EnrolmentToken, seed: u8) -> IssuerRequest {

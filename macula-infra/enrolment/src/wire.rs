@@ -6,6 +6,7 @@ use bytes::Bytes;
 use macula_core::identity::{Certificate, Envelope, NodeId};
 use macula_core::wire::MessageKind;
 use macula_infra_transport::tls::ListId;
+use macula_infra_transport::tls::SignedList;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -108,6 +109,11 @@ pub(crate) enum IssuerRequest {
         terms: InvitationTerms,
         valid_for_s: u64,
     },
+    /// Question for the lists that revoke the sender, which any member answers. The request proves the sender's key.
+    Standing {
+        request: Bytes,
+        chain: WireChain,
+    },
     /// Withdrawal of all invitations with a name.
     Withdraw {
         name: String,
@@ -131,6 +137,7 @@ impl IssuerRequest {
         match self {
             Self::Enrol { .. } => "enrol",
             Self::Renew { .. } => "renew",
+            Self::Standing { .. } => "standing",
             Self::Invite { .. } => "invite",
             Self::Withdraw { .. } => "withdraw",
             Self::Revoke { .. } => "revoke",
@@ -156,6 +163,7 @@ pub(crate) enum IssuerResponse {
     Invited { expires_at: u64 },
     Withdrawn { count: u64 },
     Revoked,
+    Lists(Vec<SignedList>),
 }
 
 impl IssuerResponse {

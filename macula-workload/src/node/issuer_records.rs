@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::network::BoxedFuture;
-use macula_infra::enrolment::{Error, RecordChange, RecordPage, RecordStore, StoredRecord};
+use macula_infra::enrolment::{Error, RecordChange, RecordPage, RecordStore, VersionedRecord};
 use macula_platform::kv::Kv;
 use macula_platform::kv::command::{Compare, KeyValue, Txn, TxnCondition, TxnOp};
 
@@ -27,7 +27,7 @@ impl IssuerRecords {
 }
 
 impl RecordStore for IssuerRecords {
-    fn get<'a>(&'a self, key: &'a str) -> BoxedFuture<'a, Result<Option<StoredRecord>, Error>> {
+    fn get<'a>(&'a self, key: &'a str) -> BoxedFuture<'a, Result<Option<VersionedRecord>, Error>> {
         Box::pin(async move {
             let found = self.0.get(key.to_owned()).await.map_err(store_error)?;
             Ok(found.map(|item| record(key.as_bytes(), item)))
@@ -66,8 +66,8 @@ impl RecordStore for IssuerRecords {
     }
 }
 
-fn record(key: &[u8], item: KeyValue) -> StoredRecord {
-    StoredRecord {
+fn record(key: &[u8], item: KeyValue) -> VersionedRecord {
+    VersionedRecord {
         key: String::from_utf8_lossy(key).into_owned(),
         value: item.value,
         revision: item.modified,

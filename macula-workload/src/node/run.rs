@@ -168,7 +168,7 @@ impl Node {
     /// ```
     ///
     /// With a token in the variable `MACULA_ENROL_TOKEN`, the folder need not exist: the node
-    /// [enrols](crate::identity::enrol_from_environment) at its first start.
+    /// [enrols](crate::enrolment::enrol_from_environment) at its first start.
     ///
     /// From this call on the process [handles signals](Builder::handle_signals). A program that handles them itself
     /// starts its node with [`Builder::folder`] instead.
@@ -186,7 +186,7 @@ impl Node {
         if let Err(error) = telemetry::install() {
             tracing::debug!(%error, "metrics go to the recorder of the program");
         }
-        crate::identity::enrol_from_environment(folder.as_ref()).await?;
+        crate::enrolment::enrol_from_environment(folder.as_ref()).await?;
         Self::builder().folder(folder.as_ref())?.handle_signals().start().await
     }
 

@@ -7,8 +7,8 @@ use macula_core::identity::{
 use macula_infra_discovery::membership::MembershipInternals as _;
 
 use super::{IssuerAuthority, records};
-use crate::client::Shared;
 use crate::error::Error;
+use crate::local::LocalState;
 use crate::registry::{InvitationRecord, ReadRecord, SignedTerms};
 use crate::token::{PROOF_CONTEXT, node_name};
 use crate::wire::{InvitationTerms, IssuedChain, IssuerResponse, IssuerResult, WireChain, to_wire};
@@ -29,7 +29,7 @@ fn contended() -> Error {
 impl IssuerAuthority {
     pub(super) async fn invite(
         &self,
-        shared: &Shared,
+        local: &LocalState,
         terms: &InvitationTerms,
         valid_for_s: u64,
     ) -> IssuerResult {
@@ -37,20 +37,20 @@ impl IssuerAuthority {
         if let Some(role) = self.scope.first_outside(&terms.roles) {
             return Err(Error::OutsideScope(role.to_owned()));
         }
-        let now = shared.credentials().now();
+        let now = local.credentials().now();
         self.check_validity(now)?;
 
         // A node that is no member may have lost its certificate, and need an invitation with its own name.
-        if !terms.is_for_group() && member_named(shared, &terms.name).is_some() {
+        if !terms.is_for_group() && member_named(local, &terms.name).is_some() {
             return Err(Error::NameTaken(terms.name.clone()));
         }
 
         let expires_at = now.as_secs().saturating_add(valid_for_s);
         let signed = SignedTerms { terms: terms.clone(), expires_at };
-        let record = InvitationRecord::sign(shared.credentials().keypair(), &signed)?;
+        let record = InvitationRecord::sign(local.credentials().keypair(), &signed)?;
 
         // A repeated request must not reset the count of uses.
-        let registry = shared.registry()?;
+        let registry = local.registry()?;
         let present = registry.invitation(terms.token).await?;
         if let Some(earlier) = present.value.as_ref().and_then(InvitationRecord::unverified) {
             return Ok(IssuerResponse::Invited { expires_at: earlier.expires_at });
@@ -64,7 +64,7 @@ impl IssuerAuthority {
     /// Issues the certificate of an invitation, and counts its use in the same commit.
     pub(super) async fn redeem(
         &self,
-        shared: &Shared,
+        local: &LocalState,
         proof: &Envelope,
     ) -> Result<IssuedChain, Error> {
         let request = proof.verify(PROOF_CONTEXT).map_err(|_forged| Error::UnknownToken)?;
@@ -72,12 +72,12 @@ impl IssuerAuthority {
         let token = proof.author();
 
         // A stranger gets no further than this one read, and so keeps no invited node waiting for the lock.
-        read_invitation(shared, token).await?;
+        read_invitation(local, token).await?;
         let _redeeming = self.redeeming.lock().await;
 
         for _ in 0..ATTEMPTS_MAX {
-            if let Some(chain) = self.try_redeem(shared, token, &requested).await? {
-                let credentials = shared.credentials();
+            if let Some(chain) = self.try_redeem(local, token, &requested).await? {
+                let credentials = local.credentials();
                 let authorities = credentials.authorities();
                 let authorities: Vec<&[u8]> = authorities.iter().map(Certificate::der).collect();
                 let issuer_clock = credentials.now().as_secs();
@@ -90,19 +90,18 @@ impl IssuerAuthority {
     /// Returns `None` if another issuer has changed one of the records meanwhile.
     async fn try_redeem(
         &self,
-        shared: &Shared,
+        local: &LocalState,
         token: NodeId,
         requested: &NodeSubject,
     ) -> Result<Option<WireChain>, Error> {
-        let credentials = shared.credentials();
-        let VerifiedInvitation { read, mut record, signed } =
-            read_invitation(shared, token).await?;
+        let credentials = local.credentials();
+        let VerifiedInvitation { read, mut record, signed } = read_invitation(local, token).await?;
         let subject = invited_subject(&signed.terms, requested)?;
         if credentials.revocations().revokes_node(subject.node, &subject.roles) {
             return Err(Error::Revoked);
         }
 
-        let registry = shared.registry()?;
+        let registry = local.registry()?;
         let name = subject.name.clone().unwrap_or_default();
         let named = registry.named(&name).await?;
         let earlier = named.value.as_ref();
@@ -116,12 +115,12 @@ impl IssuerAuthority {
             record.uses += 1;
         }
         let mut holders =
-            records::holder(shared, &named).into_iter().chain(member_named(shared, &name));
+            records::holder(local, &named).into_iter().chain(member_named(local, &name));
         if holders.any(|holder| holder != subject.node) {
             return Err(Error::NameTaken(name));
         }
 
-        let chain = self.issue(shared, &subject)?;
+        let chain = self.issue(local, &subject)?;
         let next = records::successor(earlier, subject.node, chain.clone(), Some(token));
         let changes = vec![read.replaced_by(&record)?, named.replaced_by(&next)?];
         Ok(registry.commit(changes).await?.then_some(chain))
@@ -129,8 +128,8 @@ impl IssuerAuthority {
 }
 
 /// Removes all invitations with a name.
-pub(super) async fn withdraw(shared: &Shared, name: &str) -> IssuerResult {
-    let registry = shared.registry()?;
+pub(super) async fn withdraw(local: &LocalState, name: &str) -> IssuerResult {
+    let registry = local.registry()?;
     let has_name = |read: &ReadRecord<InvitationRecord>| {
         let signed = read.value.as_ref().and_then(InvitationRecord::unverified);
         signed.is_some_and(|signed| signed.terms.name == name)
@@ -159,12 +158,12 @@ struct VerifiedInvitation {
     signed: SignedTerms,
 }
 
-async fn read_invitation(shared: &Shared, token: NodeId) -> Result<VerifiedInvitation, Error> {
-    let read = shared.registry()?.invitation(token).await?;
+async fn read_invitation(local: &LocalState, token: NodeId) -> Result<VerifiedInvitation, Error> {
+    let read = local.registry()?.invitation(token).await?;
     let record = read.value.clone().ok_or(Error::UnknownToken)?;
 
     // A record may have been copied to the key of another token.
-    let signed = record.verify(&shared.credentials().revocations());
+    let signed = record.verify(&local.credentials().revocations());
     let signed = signed.filter(|signed| signed.terms.token == token).ok_or(Error::UnknownToken)?;
     Ok(VerifiedInvitation { read, record, signed })
 }
@@ -179,6 +178,9 @@ fn check_terms(terms: &InvitationTerms, valid_for_s: u64) -> Result<(), Error> {
         check_name(role).map_err(Error::invalid)?;
     }
 
+    if terms.name == "macula" {
+        return Err(Error::invalid("the name `macula` is reserved for Macula's own services"));
+    }
     if terms.roles.len() > ROLES_MAX {
         return Err(Error::invalid(format!("an invitation has at most {ROLES_MAX} roles")));
     }
@@ -213,13 +215,13 @@ fn invited_subject(terms: &InvitationTerms, requested: &NodeSubject) -> Result<N
 }
 
 /// Returns the member whose certificate has a name. The store has no record of a certificate that the realm's key has signed.
-fn member_named(shared: &Shared, name: &str) -> Option<NodeId> {
-    let credentials = shared.credentials();
+fn member_named(local: &LocalState, name: &str) -> Option<NodeId> {
+    let credentials = local.credentials();
     if credentials.own_name().as_deref() == Some(name) {
         return Some(credentials.node());
     }
 
-    let members = shared.parts.membership.certificates();
+    let members = local.parts.membership.certificates();
     let mut subjects = members.values().filter_map(|chain| records::subject_of(chain));
     let found = subjects.find(|(subject, _valid)| subject.name.as_deref() == Some(name));
     found.map(|(subject, _valid)| subject.node)

@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::SERIALS_MAX;
-use crate::client::Shared;
 use crate::error::Error;
-use crate::registry::{CertificateRecord, ReadRecord};
+use crate::local::LocalState;
+use crate::registry::{CertifiedNodeRecord, ReadRecord};
 use crate::wire::WireChain;
 
 /// Maximum number of renewals that wait for the store. A further one is recorded at the next renewal of its node.
@@ -39,10 +39,10 @@ impl UnrecordedChains {
     }
 
     /// Records the certificates that wait now. After an error, the rest keeps waiting.
-    pub(super) async fn record(&self, shared: &Shared) -> Result<(), Error> {
+    pub(super) async fn record(&self, local: &LocalState) -> Result<(), Error> {
         let waiting: Vec<(NodeSubject, WireChain)> = self.chains.lock().values().cloned().collect();
         for (subject, chain) in waiting {
-            if !record_renewal(shared, &subject, &chain).await? {
+            if !record_renewal(local, &subject, &chain).await? {
                 return Err(Error::Unavailable("another issuer has changed a record".to_owned()));
             }
 
@@ -63,12 +63,15 @@ pub(crate) fn subject_of(chain: &[impl AsRef<[u8]>]) -> Option<(NodeSubject, Val
 }
 
 /// Returns the node that has the name of a record: one that is not revoked, and can still renew its certificate.
-pub(super) fn holder(shared: &Shared, record: &ReadRecord<CertificateRecord>) -> Option<NodeId> {
+pub(super) fn holder(
+    local: &LocalState,
+    record: &ReadRecord<CertifiedNodeRecord>,
+) -> Option<NodeId> {
     let chain = &record.value.as_ref()?.chain;
     let (subject, valid) = subject_of(chain)?;
 
-    let credentials = shared.credentials();
-    let renewable_until = valid.not_after.saturating_add(shared.parts.config.grace_period);
+    let credentials = local.credentials();
+    let renewable_until = valid.not_after.saturating_add(local.parts.config.grace_period);
     let is_held =
         credentials.now() <= renewable_until && credentials.verify_at_any_time(chain).is_ok();
     is_held.then_some(subject.node)
@@ -76,38 +79,38 @@ pub(super) fn holder(shared: &Shared, record: &ReadRecord<CertificateRecord>) ->
 
 /// Returns the record of a node's new certificate. `token` is that of an enrolment.
 pub(super) fn successor(
-    earlier: Option<&CertificateRecord>,
+    earlier: Option<&CertifiedNodeRecord>,
     node: NodeId,
     chain: WireChain,
     token: Option<NodeId>,
-) -> CertificateRecord {
+) -> CertifiedNodeRecord {
     let Some(earlier) = earlier.filter(|record| is_of(record, node)) else {
-        return CertificateRecord { chain, earlier_serials: Vec::new(), token };
+        return CertifiedNodeRecord { chain, earlier_serials: Vec::new(), token };
     };
 
     let mut earlier_serials = earlier.serials();
     earlier_serials.truncate(SERIALS_MAX - 1);
-    CertificateRecord { chain, earlier_serials, token: token.or(earlier.token) }
+    CertifiedNodeRecord { chain, earlier_serials, token: token.or(earlier.token) }
 }
 
-pub(super) fn is_of(record: &CertificateRecord, node: NodeId) -> bool {
+pub(super) fn is_of(record: &CertifiedNodeRecord, node: NodeId) -> bool {
     subject_of(&record.chain).is_some_and(|(subject, _valid)| subject.node == node)
 }
 
 /// Records a renewed certificate. Returns false if another issuer has changed the record meanwhile.
 async fn record_renewal(
-    shared: &Shared,
+    local: &LocalState,
     subject: &NodeSubject,
     chain: &WireChain,
 ) -> Result<bool, Error> {
-    let registry = shared.registry()?;
+    let registry = local.registry()?;
     let named = match &subject.name {
         Some(name) => Some(registry.named(name).await?),
         None => None,
     };
     // The realm's key can give one name to two nodes.
     let is_free =
-        |record: &ReadRecord<_>| holder(shared, record).is_none_or(|node| node == subject.node);
+        |record: &ReadRecord<_>| holder(local, record).is_none_or(|node| node == subject.node);
     let record = match named.filter(is_free) {
         Some(record) => record,
         None => registry.unnamed(subject).await?,

@@ -1,13 +1,15 @@
 //! Background work of an issuer: its revocation list, the records of renewals, and the removal of ended records.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use macula_core::backoff::exponential_delay;
 use macula_core::settings::{DAY, HOUR, MINUTE, secs};
+use tokio::sync::watch;
 
 use super::{IssuerAuthority, records};
-use crate::client::Shared;
 use crate::error::Error;
+use crate::local::LocalState;
 use crate::registry::InvitationRecord;
 
 /// Interval at which ended records are removed.
@@ -22,16 +24,18 @@ const RECORD_DELAY_MIN: Duration = secs(1);
 const RECORD_DELAY_MAX: Duration = MINUTE;
 
 /// Does the upkeep whenever this node is an issuer, until the future is dropped.
-pub(crate) async fn run(shared: &Shared) {
-    let mut issuers = shared.issuer.subscribe();
+pub(crate) async fn run(
+    local: &LocalState,
+    mut issuers: watch::Receiver<Option<Arc<IssuerAuthority>>>,
+) {
     loop {
         let issuer = issuers.borrow_and_update().clone();
         let upkeep = async {
             let Some(issuer) = &issuer else { return std::future::pending().await };
             tokio::join!(
-                keep_list(shared, issuer),
-                keep_records(shared, issuer),
-                remove_ended(shared, issuer)
+                keep_list(local, issuer),
+                keep_records(local, issuer),
+                remove_ended(local, issuer)
             );
         };
         tokio::select! {
@@ -43,8 +47,8 @@ pub(crate) async fn run(shared: &Shared) {
 }
 
 /// Signs the issuer's first list, by which the mesh learns of the issuer, and later ones with the entries of other issuers.
-async fn keep_list(shared: &Shared, issuer: &IssuerAuthority) {
-    let credentials = shared.credentials();
+async fn keep_list(local: &LocalState, issuer: &IssuerAuthority) {
+    let credentials = local.credentials();
     let mut changes = credentials.changes();
     loop {
         let _degraded = issuer.sign_list(credentials, &[], 0).err().map(|error| {
@@ -61,13 +65,13 @@ async fn keep_list(shared: &Shared, issuer: &IssuerAuthority) {
     }
 }
 
-async fn keep_records(shared: &Shared, issuer: &IssuerAuthority) {
+async fn keep_records(local: &LocalState, issuer: &IssuerAuthority) {
     let mut failures = 0_u32;
     loop {
         if failures == 0 {
             issuer.unrecorded.added().await;
         }
-        failures = match issuer.unrecorded.record(shared).await {
+        failures = match issuer.unrecorded.record(local).await {
             Ok(()) => 0,
             Err(error) => {
                 tracing::debug!(%error, "failed to record renewed certificates");
@@ -79,10 +83,10 @@ async fn keep_records(shared: &Shared, issuer: &IssuerAuthority) {
     }
 }
 
-async fn remove_ended(shared: &Shared, issuer: &IssuerAuthority) {
+async fn remove_ended(local: &LocalState, issuer: &IssuerAuthority) {
     loop {
         tokio::time::sleep(REMOVAL_INTERVAL).await;
-        if let Err(error) = remove_ended_records(shared, issuer).await {
+        if let Err(error) = remove_ended_records(local, issuer).await {
             tracing::debug!(%error, "failed to remove ended invitations and certificates");
         }
     }
@@ -90,13 +94,13 @@ async fn remove_ended(shared: &Shared, issuer: &IssuerAuthority) {
 
 /// Removes expired invitations, and the certificates that can no longer be renewed. A record that has changed meanwhile stays.
 pub(crate) async fn remove_ended_records(
-    shared: &Shared,
+    local: &LocalState,
     issuer: &IssuerAuthority,
 ) -> Result<(), Error> {
-    let now = shared.credentials().now();
+    let now = local.credentials().now();
     // A clock that is years ahead would end all records.
     issuer.check_validity(now)?;
-    let registry = shared.registry()?;
+    let registry = local.registry()?;
 
     for read in registry.invitations().await? {
         let signed = read.value.as_ref().and_then(InvitationRecord::unverified);
@@ -107,7 +111,7 @@ pub(crate) async fn remove_ended_records(
         }
     }
 
-    let grace_period = shared.parts.config.grace_period;
+    let grace_period = local.parts.config.grace_period;
     for read in registry.certificates().await? {
         let recorded = read.value.as_ref().and_then(|record| records::subject_of(&record.chain));
         if recorded

@@ -9,7 +9,7 @@ use macula_core::settings::{DAY, HOUR, MINUTE, secs};
 /// Time before the end of a certificate of the realm's key at which an issuer takes over. The node warns only from 30 days on.
 const TAKEOVER_LEAD: Duration = DAY.saturating_mul(45);
 
-/// That time while some members run an earlier release, which may refuse the certificates of issuers.
+/// Lead of the takeover while some members run an earlier release, which may refuse the certificates of issuers.
 const TAKEOVER_LEAD_BESIDE_OUTDATED: Duration = DAY;
 
 /// Delays after failed attempts.

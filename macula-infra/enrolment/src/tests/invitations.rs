@@ -182,7 +182,7 @@ async fn limited_issuer_gets_no_other_role_through_the_store() {
         };
         let forged =
             InvitationRecord::sign(&forger, &SignedTerms { terms, expires_at: u64::MAX }).unwrap();
-        let registry = limited.0.registry().unwrap();
+        let registry = limited.0.local.registry().unwrap();
         let change = registry.invitation(token.id()).await.unwrap().replaced_by(&forged).unwrap();
         assert_eq!(registry.commit(vec![change]).await, Ok(true));
         assert_eq!(enrol(&unlimited, &token, 7).await, Err(Error::UnknownToken));
@@ -217,7 +217,7 @@ async fn ended_records_leave_the_store() {
     // Each node has two records: its invitation, and its certificate of 90 days with a grace period of 90 more.
     for (wait, records) in [(DAY, 6), (DAY, 3), (DAY * 177, 3), (DAY * 2, 0)] {
         realm.advance(wait);
-        remove_ended_records(&issuer.0, &authority).await.unwrap();
+        remove_ended_records(&issuer.0.local, &authority).await.unwrap();
         assert_eq!(realm.store.records.lock().len(), records);
     }
 }

@@ -69,7 +69,7 @@ const CASES: &[(&str, &[&str], Answers)] = &[
             r#"{
                 "nodes": [{
                     "id": "HOSTILE", "name": "HOSTILE", "roles": ["HOSTILE"], "not_after_s": 1, "state": "valid",
-                    "from_issuer": true, "issuer": true, "member": true, "sole_revocations": 0
+                    "from_issuer": true, "issuer": true, "in_mesh": true, "sole_revocations": 0
                 }],
                 "invitations": [{ "name": "HOSTILE", "roles": ["HOSTILE"], "uses_left": 1, "expires_at_s": 1 }],
                 "store_error": "HOSTILE"

@@ -102,7 +102,7 @@ pub(super) fn ledger_nodes(folder: &Path) -> anyhow::Result<Vec<NodeCertificateS
             state,
             from_issuer: false,
             issuer: false,
-            member: false,
+            in_mesh: false,
             sole_revocations: 0,
         }
     });
@@ -139,9 +139,9 @@ fn text(response: &Value) -> String {
 
     let mut rows = Vec::new();
     for node in nodes {
-        let marks = ["member", "issuer"]
-            .into_iter()
-            .filter(|mark| node.get(mark) == Some(&Value::Bool(true)));
+        let marks = [("in_mesh", "member"), ("issuer", "issuer")].into_iter().filter_map(
+            |(field, mark)| (node.get(field) == Some(&Value::Bool(true))).then_some(mark),
+        );
         let state: Vec<&str> = [string(node, "state")].into_iter().chain(marks).collect();
         let short: String = string(node, "id").chars().take(8).collect();
         rows.push(row(node, &short, "not_after_s", state.join(", ")));

@@ -8,7 +8,8 @@ use macula_core::escape;
 use macula_core::identity::NodeSubject;
 use macula_core::network::{OPERATOR, VOTER};
 use macula_workload::ErrorCode;
-use macula_workload::identity::{self, Applicant, Enrolled, EnrolmentToken, NODE_KEY};
+use macula_workload::enrolment::Applicant;
+use macula_workload::identity::{self, Enrolled, EnrolmentToken, NODE_KEY};
 
 use super::{CreatedNode, InitArgs, JOINING_VOTER, free_address, print_start_advice};
 use crate::commands::realm::{self, CONFIGURATION};
@@ -106,7 +107,7 @@ fn print_warnings(args: &InitArgs, enrolled: &Enrolled) {
     if args.voter && !roles.iter().any(|role| [VOTER, OPERATOR].contains(&role.as_str())) {
         let configuration = args.directory.join(CONFIGURATION);
         print_stderr(&escape::line(&format!(
-            "the token lacks the role `{VOTER}`, so the node cannot add itself as a voter: run `macula raft add-voter` on an operator's node, or remove [consensus] from {}",
+            "the token lacks the role `{VOTER}`, so the node cannot add itself as a voter: run `macula raft add-voter NODE` on an operator's node, or remove [consensus] from {}",
             configuration.display()
         )));
     }

@@ -94,7 +94,7 @@ fn init_keeps_realm_key_in_folder_of_authority() {
     let printed = folder.succeeds("init DIR/one --authority DIR/realm --listen 127.0.0.1:7000");
     assert!(printed.contains("keep it off-line"), "{printed}");
     assert_eq!(folder.names("one"), ["macula.toml", "node.key", "node.pem", "realm.pem"]);
-    let realm = ["issued.txt", "realm.key", "realm.lock", "realm.pem"];
+    let realm = ["issued.txt", "names.txt", "realm.key", "realm.lock", "realm.pem"];
     assert_eq!(folder.names("realm"), realm);
     assert_eq!(mode(&folder.0.join("realm")), 0o700);
     // A second realm does not replace the first one.

@@ -117,6 +117,24 @@ fn short_certificate_is_no_problem_before_its_renewal_and_a_damaged_one_is_issue
 }
 
 #[test]
+fn restore_of_the_store_revives_no_token_and_forgets_no_node() {
+    let (realm, _founder) = EnrollingRealm::start(Folders::new("enrol-restore"), &[]);
+    let token = realm.invite("early", &[]);
+    let backup = realm.folders.at("store.backup");
+    until_done(&realm.folders, FOUNDER, &["backup", "save", &backup]);
+    realm.ask(FOUNDER, &["identity", "revoke", "early"]);
+    assert!(realm.try_enrol("late", &realm.invite("late", &[])).status.success());
+
+    for options in [&[][..], &["--force"]] {
+        let restored =
+            run(&realm.folders, FOUNDER, &[&["backup", "restore", &backup], options].concat());
+        assert!(restored.status.success(), "{}", text(&restored.stderr));
+        assert_fails(&realm.try_enrol("early", &token), "nothing changed");
+        assert_eq!(realm.listed(FOUNDER, "late")["id"], realm.id("late"));
+    }
+}
+
+#[test]
 fn certificate_is_rotated_without_the_key_of_its_node() {
     let folders = Folders::new("enrol-keyless");
     let (node, authority, copy) = (folders.at("node"), folders.at(AUTHORITY), folders.at("copy"));

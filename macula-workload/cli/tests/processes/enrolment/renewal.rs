@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use serde_json::json;
 use test_needs::needs;
 
-use super::{EnrollingRealm, FOUNDER};
+use super::{AUTHORITY, EnrollingRealm, FOUNDER};
 use crate::namespaces::{self, in_namespaces};
-use crate::{Folders, Polling, macula, text, until};
+use crate::{Folders, Polling, macula, run_json, text, until};
 
 const SHORT_LIFETIME: &str = "enrolment.certificate_lifetime=10s";
 
@@ -78,4 +79,32 @@ fn reload_keeps_a_renewed_certificate_that_cannot_be_saved() {
         namespaces::run("umount", &[&file]);
         assert!(!status.contains("certificate_expired"), "{status}");
     });
+}
+
+#[needs(slow_tier)]
+#[test]
+fn renewal_does_not_overwrite_a_certificate_that_the_operator_has_just_written() {
+    let (realm, _founder) = EnrollingRealm::start(Folders::new("renew-rotated"), &[SHORT_LIFETIME]);
+    let node = realm.add("node", &[]);
+    node.wait_for_log("renewed the certificate");
+
+    // The stopped node finds its renewal due before it looks at its files.
+    std::thread::sleep(Duration::from_secs(2));
+    node.signal("STOP");
+    let (folder, authority) = (realm.folders.at("node"), realm.folders.at(AUTHORITY));
+    run_json(&[
+        "identity",
+        "rotate",
+        "--dir",
+        &folder,
+        "--authority",
+        &authority,
+        "--role",
+        "extra",
+        "--json",
+    ]);
+    std::thread::sleep(Duration::from_secs(5));
+    node.signal("CONT");
+
+    until("the new role", || realm.listed("node", "node")["roles"] == json!(["extra"]));
 }

@@ -32,6 +32,7 @@ fn revoked_node_leaves_every_list_even_that_of_a_node_that_was_off() {
         "revoked node out after {removal:?}, and {after_return:?} after a return"
     ));
 
+    realm.until_finding("stolen", "certificate_refused");
     drop(stolen);
     assert!(realm.is_refused_as_revoked("away", &away, "stolen"));
     assert_eq!(realm.listed("admin", "stolen")["state"], "revoked");
@@ -73,7 +74,7 @@ fn list_of_the_realms_key_spreads_and_locks_out_an_issuer_with_its_nodes() {
     let (realm, _founder) = EnrollingRealm::start(Folders::new("revoke-issuer"), &[]);
     realm.join_by_key("gate", &[]);
     realm.delegate("gate", &["--role", "device"]);
-    let _gate = realm.run("gate");
+    let gate = realm.run("gate");
     let other = realm.add("other", &[]);
     until("gate is an issuer", || realm.listed(FOUNDER, "gate")["issuer"] == true);
 
@@ -83,14 +84,22 @@ fn list_of_the_realms_key_spreads_and_locks_out_an_issuer_with_its_nodes() {
     until("the founder is no issuer", || {
         !crate::run(&realm.folders, FOUNDER, &invite).status.success()
     });
-    let sensor = realm.add("sensor", &["--role", "device"]);
+    let sensor = realm.add("sensor", &["--role", "device", "--address", &gate.address.to_string()]);
     realm.until_mesh_of(&[FOUNDER, "gate", "other", "sensor"]);
 
     realm
         .ask(FOUNDER, &["identity", "revoke", "gate", "--authority", &realm.folders.at(AUTHORITY)]);
     realm.until_mesh_of(&[FOUNDER, "other"]);
+    realm.until_finding("sensor", "certificate_refused");
+    until("the sensor has left its issuer", || !realm.peers("sensor").contains(&realm.id("gate")));
     drop(sensor);
     assert!(realm.is_refused_as_revoked("other", &other, "sensor"));
+
+    // The only seed of the sensor is the stolen issuer.
+    realm.delegate(FOUNDER, &[]);
+    drop(std::fs::remove_file(realm.folders.path.join("sensor/table.json")));
+    let _sensor = realm.add("sensor", &["--role", "device"]);
+    realm.until_mesh_of(&[FOUNDER, "other", "sensor"]);
 }
 
 #[test]

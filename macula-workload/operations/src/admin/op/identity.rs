@@ -53,7 +53,7 @@ pub struct NodeCertificateStatus {
     /// True if the node is an issuer itself.
     pub issuer: bool,
     /// True if the node is a member of the mesh now.
-    pub member: bool,
+    pub in_mesh: bool,
     /// For an issuer: number of nodes that no other list revokes.
     pub sole_revocations: usize,
 }
@@ -132,7 +132,7 @@ fn certificate_status(mesh: &Mesh, certified: CertifiedNode) -> NodeCertificateS
         },
         from_issuer: certified.is_from_issuer,
         issuer: revocations.is_issuer(node),
-        member: node == mesh.node() || mesh.membership().is_member(node),
+        in_mesh: node == mesh.node() || mesh.membership().is_member(node),
         sole_revocations,
     }
 }

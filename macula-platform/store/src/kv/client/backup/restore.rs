@@ -3,12 +3,17 @@
 //! The key [`RESTORING`] exists until all keys are written. Each put has the condition that this key is unchanged, so a
 //! later restore stops an earlier one. Only a node that may use all keys can write this key, so a restore that is refused
 //! changes nothing.
+//!
+//! A restore does not roll the records of issuers back, because used and withdrawn tokens would work again. It adds only the
+//! records of nodes that the store lacks.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use macula_core::network::ENROLMENT_KEYS;
 
 use super::file::{Backup, KeyGroup};
 use crate::kv::client::Kv;
@@ -66,12 +71,17 @@ impl IntoFuture for Restore {
     }
 }
 
+/// Returns true if a restore gives a key the state that it has in the backup.
+fn is_replaced(key: &[u8]) -> bool {
+    is_data(key) && !key.starts_with(ENROLMENT_KEYS.as_bytes())
+}
+
 impl Restore {
     pub(in crate::kv::client) const fn new(kv: Kv, backup: Backup) -> Self {
         Self { kv, backup, is_forced: false }
     }
 
-    /// Deletes all keys of the store first, apart from those of elections and of presence.
+    /// Deletes all keys of the store first, apart from those of elections, of presence and of issuers.
     pub const fn force(mut self) -> Self {
         self.is_forced = true;
         self
@@ -111,7 +121,7 @@ impl Restore {
 
         let mut pages = kv.prefix(Bytes::new());
         while let Some(page) = pages.next().await? {
-            let is_in_use = |key: &[u8]| is_data(key) && !hosted_rows::precedes_data(key);
+            let is_in_use = |key: &[u8]| is_replaced(key) && !hosted_rows::precedes_data(key);
             if let Some((key, _)) = page.items.iter().find(|(key, _)| is_in_use(key)) {
                 return Err(Error::NotEmpty { key: String::from_utf8_lossy(key).into_owned() });
             }
@@ -122,13 +132,19 @@ impl Restore {
 
     async fn write(&self, began: Revision) -> Result<RestoreReport, Error> {
         let deleted = match self.is_forced {
-            true => delete_selected(&self.kv, Bytes::new(), &is_data, Vec::new()).await?,
+            true => delete_selected(&self.kv, Bytes::new(), &is_replaced, Vec::new()).await?,
             false => 0,
         };
 
+        let nodes = format!("{ENROLMENT_KEYS}nodes/");
+        let known = self.keys_with_prefix(nodes.clone()).await?;
+        let is_missing_node =
+            |key: &Bytes| key.starts_with(nodes.as_bytes()) && !known.contains(key);
+
         let mut leases = FuturesUnordered::new();
         for group in self.backup.groups() {
-            let KeyGroup { ttl_ms, items } = group.map_err(Error::encode)?;
+            let KeyGroup { ttl_ms, mut items } = group.map_err(Error::encode)?;
+            items.retain(|(key, _)| is_replaced(key) || is_missing_node(key));
             match ttl_ms {
                 None => self.put_all(began, items, None).await?,
                 Some(ttl_ms) => leases.push(self.put_leased(began, items, ttl_ms)),
@@ -141,6 +157,15 @@ impl Restore {
 
         let revision = self.apply(began, vec![TxnOp::Delete(RESTORING.into())]).await?;
         Ok(RestoreReport { revision, deleted })
+    }
+
+    async fn keys_with_prefix(&self, prefix: String) -> Result<BTreeSet<Bytes>, Error> {
+        let mut keys = BTreeSet::new();
+        let mut pages = self.kv.prefix(prefix);
+        while let Some(page) = pages.next().await? {
+            keys.extend(page.items.into_iter().map(|(key, _)| key));
+        }
+        Ok(keys)
     }
 
     async fn put_leased(

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use macula_core::identity::file::{
-    create_private_folder, read_key, write_key, write_private, write_public,
+    create_private_folder, read_key, read_public, write_key, write_private, write_public,
 };
 use macula_core::identity::{Certificate, Keypair, NodeId};
 use macula_infra::bootstrap::Seed;
 use macula_infra::enrolment::{self, Enrolled, EnrolmentToken};
 
-use super::{Error, NODE_CERTIFICATE, NODE_KEY, REALM_CERTIFICATES, certificates};
 use crate::config::{Config, FILE_NAME, InitialConfig};
+use crate::identity::{Error, NODE_CERTIFICATE, NODE_KEY, REALM_CERTIFICATES, certificates};
 
 /// Variable of the environment with the token of a node that has no certificate yet.
 const TOKEN_VARIABLE: &str = "MACULA_ENROL_TOKEN";
@@ -28,9 +28,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// ```no_run
 /// # async fn example() -> macula_workload::Result<()> {
-/// use macula_workload::{Node, identity};
+/// use macula_workload::{Node, enrolment};
 ///
-/// identity::enrol_from_environment("/var/lib/app").await?;
+/// enrolment::enrol_from_environment("/var/lib/app").await?;
 /// let node = Node::builder().folder("/var/lib/app")?.start().await?;
 /// # Ok(())
 /// # }
@@ -165,7 +165,7 @@ impl Applicant {
         Ok(Box::pin(enrolment::enrol(&self.token, &self.key, self.nameserver, timeout)).await?)
     }
 
-    /// Writes the certificates, and the configuration unless its file exists. Returns the files that were written.
+    /// Writes the certificates, and the configuration or its further seeds. Returns the files that were written.
     ///
     /// # Errors
     ///
@@ -188,6 +188,8 @@ impl Applicant {
         if configuration.symlink_metadata().is_err() {
             write_private(configuration, initial.to_toml().as_bytes())?;
             written.push(configuration.to_owned());
+        } else if add_seeds(configuration, &initial.seeds) {
+            written.push(configuration.to_owned());
         }
 
         // This file comes last, because it marks the enrolment as done.
@@ -196,4 +198,25 @@ impl Applicant {
         written.push(certificate);
         Ok(written)
     }
+}
+
+/// Adds seeds to an existing configuration, whose own ones may be gone or stolen. Returns true if the file has changed.
+///
+/// Only the line that `macula init` has written is changed. An operator who has another form, or a link, manages the seeds.
+fn add_seeds(configuration: &Path, seeds: &[Seed]) -> bool {
+    let is_file = configuration.symlink_metadata().is_ok_and(|metadata| metadata.is_file());
+    let Some(text) = read_public(configuration).ok().filter(|_| is_file) else { return false };
+    let lists = text.lines().filter_map(|line| line.strip_prefix("seeds = [")?.strip_suffix(']'));
+    let [present] = lists.collect::<Vec<_>>()[..] else { return false };
+
+    let quoted = seeds.iter().map(|seed| format!("\"{seed}\""));
+    let mut all: Vec<String> = quoted.filter(|seed| !present.contains(seed)).collect();
+    if all.is_empty() {
+        return false;
+    }
+    all.extend((!present.trim().is_empty()).then(|| present.to_owned()));
+
+    let line = |list: &str| format!("\nseeds = [{list}]");
+    let changed = text.replacen(&line(present), &line(&all.join(", ")), 1);
+    write_private(configuration, changed.as_bytes()).is_ok()
 }

@@ -56,9 +56,11 @@ macula_core::settings! {
         pub ipv6_only: bool = false, false..=true;
         /// Time limit of a handshake.
         pub handshake_timeout: Duration = secs(5), ms(100)..=MINUTE;
-        /// Time without received packets after which a connection is lost.
+        /// Time without received packets after which a connection is lost. A relayed connection waits longer, by as
+        /// much as its `keep_alive` is extended.
         pub idle_timeout: Duration = secs(10), ms(500)..=HOUR;
-        /// Interval of keep-alive probes on a silent connection. Has to be less than `idle_timeout`.
+        /// Interval of keep-alive probes on a silent connection. Has to be less than `idle_timeout`. A relayed
+        /// connection extends it sixfold, up to 25 s.
         pub keep_alive: Duration = secs(3), ms(100)..=HOUR;
         /// Maximum size of an IP packet, in bytes. The node probes each path for the largest size that
         /// the path carries.

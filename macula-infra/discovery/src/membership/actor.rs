@@ -19,6 +19,7 @@ use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::TWIN_HINT;
 use macula_infra_transport::contact::Contact;
 use macula_infra_transport::lane::Lane;
+use macula_infra_transport::overlay::is_overlay;
 use ractor::Actor;
 use tokio::sync::watch;
 
@@ -180,12 +181,10 @@ impl Effects<Swim> for MembershipEffects {
                 }
                 Err(error) => tracing::error!(%error, "failed to encode a membership message"),
             },
-            Output::CheckTraffic { nodes } => self.report_traffic(&nodes, inbox),
-            Output::PingTransport { node } => {
-                if let Some(in_flight) = self.frames.pool().try_acquire(node) {
-                    in_flight.link().peer().ping();
-                }
+            Output::CheckTraffic { nodes, is_periodic } => {
+                self.report_traffic(&nodes, is_periodic, inbox);
             }
+            Output::PingTransport { node } => self.frames.pool().ping(node),
             Output::Event(event) => {
                 tracing::debug!(?event, "membership");
                 self.events.push(event);
@@ -280,20 +279,40 @@ impl MembershipEffects {
 
     /// Reports the traffic on the connections to these nodes: at most one input for each connection.
     /// The actor handles them all before the deadline of the next check.
-    fn report_traffic(&self, nodes: &BTreeSet<NodeId>, inbox: &InputQueue<Input>) {
+    fn report_traffic(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        is_periodic: bool,
+        inbox: &InputQueue<Input>,
+    ) {
+        let members = &self.membership.0.members;
+        let uses_relays = |node| members.get(&node).is_some_and(|member| member.uses_relays());
+
         for link in self.frames.pool().links() {
             let peer = link.peer();
             let node = peer.node;
             let incarnation = peer.incarnation;
+            let is_relayed = is_overlay(peer.address);
+            let is_named = nodes.contains(&node);
+            let is_wanted = is_named || (is_periodic && !is_relayed && uses_relays(node));
+
             // A peer that is only reported may have claimed the id of a member.
-            if nodes.contains(&node)
+            if is_wanted
                 && peer.trusted
                 && let (Some(received_at), Some(round_trip)) =
                     (peer.received_at(), peer.round_trip())
             {
-                // The membership depends on this connection, so it is not idle.
-                drop(link.acquire());
-                inbox.push_unbounded(Input::Traffic { node, incarnation, received_at, round_trip });
+                if is_periodic && is_named {
+                    // The membership depends on the connection to a neighbour, so it is not idle.
+                    drop(link.acquire());
+                }
+                inbox.push_unbounded(Input::Traffic {
+                    node,
+                    incarnation,
+                    received_at,
+                    round_trip,
+                    is_relayed,
+                });
             }
         }
     }

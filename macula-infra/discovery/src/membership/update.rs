@@ -9,6 +9,7 @@ use macula_core::identity::{Envelope, NodeId};
 use serde::{Deserialize, Serialize};
 
 use macula_infra_transport::contact::Contact;
+use macula_infra_transport::overlay::is_overlay;
 use macula_infra_transport::tls::{CertificateChain, TrustStatus};
 
 /// Role of a node.
@@ -295,6 +296,11 @@ impl MemberState {
     pub fn of(seen: Arc<SignedNodeRecord>) -> Self {
         let status = if seen.record.leaving { MemberStatus::Left } else { MemberStatus::Alive };
         Self { seen, status }
+    }
+
+    /// Returns true if the record has a relayed address, which a node announces while it uses relays.
+    pub(super) fn uses_relays(&self) -> bool {
+        self.seen.record.contact.addresses.iter().copied().any(is_overlay)
     }
 
     /// Merges another state of the same node, and returns true if anything was newer. This is the

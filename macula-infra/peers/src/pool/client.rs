@@ -263,6 +263,14 @@ impl Pool {
         used?.peer().round_trip()
     }
 
+    /// Sends a ping of the transport to a peer, if it is connected. The ping does not count as a use of the connection.
+    pub fn ping(&self, peer: NodeId) {
+        let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));
+        if let Some(link) = used {
+            link.peer().ping();
+        }
+    }
+
     /// Acquires the connection to a peer, if there is one.
     pub fn try_acquire(&self, peer: NodeId) -> Option<ConnectionGuard> {
         let used = self.0.used.get(&peer).map(|entry| Arc::clone(entry.value()));

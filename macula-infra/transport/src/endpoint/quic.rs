@@ -1,8 +1,9 @@
 //! Construction of the QUIC library's servers and clients.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use s2n_quic::provider::limits::Limits as QuicLimits;
+use s2n_quic::provider::limits::{ConnectionInfo, Limiter, Limits as QuicLimits};
 use s2n_quic::provider::tls::rustls as quic_tls;
 use s2n_quic::{Client, Server};
 use s2n_quic_core::transport::parameters::ValidationError;
@@ -15,11 +16,19 @@ use crate::congestion::EndpointCongestion;
 use crate::connection_ids::{ResetTokens, TaggedIds};
 use crate::event_loop::EventLoop;
 use crate::events::EventSubscriber;
+use crate::overlay::is_overlay;
 use crate::tls::{client_config, server_config};
 
 /// Number of packets that one stream sends in a row when several have data. Large enough to send
 /// long bodies in long parts, and small enough not to delay a lane.
 const STREAM_BATCH: u8 = 16;
+
+/// Keep-alive interval of a relayed connection, in those of a direct one.
+const RELAYED_KEEP_ALIVE_FACTOR: u32 = 6;
+
+/// Interval up to which the keep-alives of a relayed connection are slowed down. By default, a relay closes a circuit
+/// after a minute without traffic.
+const RELAYED_KEEP_ALIVE_MAX: Duration = Duration::from_secs(25);
 
 /// Error of the QUIC or TLS library.
 pub(super) type QuicStartError = Box<dyn std::error::Error + Send + Sync>;
@@ -37,6 +46,36 @@ pub(crate) fn quic_limits(config: &Config) -> Result<QuicLimits, ValidationError
         .with_max_open_remote_bidirectional_streams(0)?
         .with_stream_batch_size(STREAM_BATCH)?
         .with_max_ack_delay(Duration::from_millis(5))
+}
+
+/// Limits of new connections, by their path.
+///
+/// A packet through a relay costs several times as much as a direct one. And it keeps no mapping of a NAT open: the
+/// connection to the relay does that. So a relayed connection has rarer keep-alives, and a longer idle timeout. If the
+/// peer's timeout is shorter, that one applies (RFC 9000, section 10.1), and the library sends keep-alives within it.
+struct PathLimits {
+    direct: QuicLimits,
+    relayed: QuicLimits,
+}
+
+impl PathLimits {
+    fn new(config: &Config) -> Result<Self, ValidationError> {
+        let slowed = (config.keep_alive * RELAYED_KEEP_ALIVE_FACTOR).min(RELAYED_KEEP_ALIVE_MAX);
+        let extension = slowed.saturating_sub(config.keep_alive);
+
+        // Both times grow by the same amount, so that a lost keep-alive has as long to be sent again.
+        let direct = quic_limits(config)?;
+        let relayed = direct
+            .with_max_keep_alive_period(config.keep_alive + extension)?
+            .with_max_idle_timeout(config.idle_timeout + extension)?;
+        Ok(Self { direct, relayed })
+    }
+}
+
+impl Limiter for PathLimits {
+    fn on_connection(&mut self, info: &ConnectionInfo<'_>) -> QuicLimits {
+        if is_overlay(SocketAddr::from(&info.remote_address)) { self.relayed } else { self.direct }
+    }
 }
 
 /// Completes a builder of the QUIC library and starts it. The client's and the server's are different
@@ -57,7 +96,7 @@ macro_rules! start {
 
         let builder = $builder
             .with_event(EventSubscriber::new(credentials.clone(), $admission))?
-            .with_limits(quic_limits(&shared.config)?)?
+            .with_limits(PathLimits::new(&shared.config)?)?
             .with_congestion_controller(EndpointCongestion(shared.config.congestion))?
             .with_connection_id(TaggedIds::new(shared.id_key.clone(), side))?
             .with_stateless_reset_token(ResetTokens::new(credentials.keypair(), &name))?;
@@ -94,4 +133,40 @@ pub(super) fn server(
 pub(super) fn client(binding: &Binding) -> Result<(Client, EventLoop), QuicStartError> {
     let tls = quic_tls::Client::from(client_config(&binding.shared.me.credentials)?);
     start!(Client::builder().with_tls(tls)?, binding, Side::Dialler, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+
+    use macula_core::identity::Keypair;
+    use macula_core::settings::secs;
+    use s2n_quic::provider::limits::{ConnectionInfo, Limiter as _};
+
+    use super::{Config, PathLimits};
+    use crate::overlay::Overlay;
+
+    /// Returns the keep-alive interval and the idle timeout of a connection to an address, in seconds.
+    fn times_s(config: &Config, address: SocketAddr) -> (u64, u64) {
+        let mut limits = PathLimits::new(config).unwrap();
+        let limits = limits.on_connection(&ConnectionInfo::new(&address.into()));
+        (limits.max_keep_alive_period().as_secs(), limits.max_idle_timeout().unwrap().as_secs())
+    }
+
+    fn relayed_address() -> SocketAddr {
+        Overlay::address_of(Keypair::from_seed([1; 32]).node_id())
+    }
+
+    #[test]
+    fn only_relayed_connections_have_rarer_keep_alives() {
+        let config = Config::default();
+        assert_eq!(times_s(&config, relayed_address()), (18, 25));
+        assert_eq!(times_s(&config, ([192, 0, 2, 1], 7_400).into()), (3, 10));
+    }
+
+    #[test]
+    fn long_keep_alive_interval_is_not_extended_for_relayed_connections() {
+        let config = Config { keep_alive: secs(40), idle_timeout: secs(60), ..Config::default() };
+        assert_eq!(times_s(&config, relayed_address()), (40, 60));
+    }
 }

@@ -196,6 +196,8 @@ pub enum Input {
         received_at: Instant,
         /// Smoothed round-trip time of the connection.
         round_trip: Duration,
+        /// True if the connection goes through a relay.
+        is_relayed: bool,
     },
     /// The realm has revoked a member or a departed one.
     Revoked {
@@ -244,10 +246,13 @@ pub enum Output {
     CheckTraffic {
         /// Neighbours, and members that do not respond or are suspected.
         nodes: BTreeSet<NodeId>,
+        /// True for the check of each tick, whose `nodes` are the neighbours. Keep their connections open, and also
+        /// report each direct connection to a member that uses relays.
+        is_periodic: bool,
     },
     /// Send a packet that the transport of a connected member acknowledges.
     PingTransport {
-        /// Silent neighbour.
+        /// Silent member.
         node: NodeId,
     },
     /// Change of a member.

@@ -10,6 +10,12 @@
 //!
 //! Probes also carry the updates. So they continue as long as there are any.
 //!
+//! A ping through a relay costs several times as much, because the relay's connections acknowledge it too. But a member
+//! that uses relays has a direct connection to each, which needs keep-alives anyway. So each node also watches the
+//! *relay users* to which it is connected directly, and the neighbours behind the relay ping such a member rarely. They
+//! probe the member as soon as they learn of a suspicion, and so confirm it. The rare pings find a member that has
+//! failed together with its relays.
+//!
 //! # Traffic
 //!
 //! Traffic of members that do not respond in time: a member whose packets arrive is alive.
@@ -55,6 +61,13 @@ const NACK_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Number of ticks in a row with new packets from which the traffic of a neighbour is steady.
 const STEADY_TICKS: u8 = 2;
 
+/// Silence after which a directly connected relay user is pinged, in probe intervals: as for one of six neighbours.
+const RELAY_USER_SILENCE_TICKS: u32 = 5;
+
+/// Silence after which a relay user is pinged through a relay, in probe intervals. With the default settings, that is
+/// less than the keep-alive interval of a relayed connection, at which both sides may send at once.
+const RELAYED_SILENCE_TICKS: u32 = 30;
+
 /// Interval of the traffic checks, unless `timeout_min` is shorter. The second half of a probe has at least one.
 const TRAFFIC_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -70,11 +83,22 @@ enum MemberProbeStage {
     Indirect { nonce: u64 },
 }
 
-/// Traffic of a neighbour.
+/// Report about one connection to a member.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ConnectionTraffic {
+    /// Arrival of the last packet.
+    pub(super) received_at: Instant,
+    pub(super) round_trip: Duration,
+    pub(super) is_relayed: bool,
+}
+
+/// Traffic of a neighbour, or of a directly connected relay user.
 #[derive(Debug, Default)]
 pub(super) struct Heartbeat {
     /// Arrival of the last reported packet.
     received_at: Option<Instant>,
+    /// True if that packet has come through a relay.
+    is_relayed: bool,
     /// True from a tick until the report that it has requested.
     is_requested: bool,
     /// Number of ticks in a row with new packets.
@@ -316,33 +340,39 @@ impl Swim {
             && self.heartbeats.get(&node).is_some_and(is_reported)
     }
 
-    /// Requests the traffic of all neighbours.
+    /// Requests the traffic of all neighbours, and of the directly connected relay users.
     fn check_heartbeats(&mut self) {
         let nodes: BTreeSet<NodeId> = self.probe_list.neighbours().iter().copied().collect();
-        self.heartbeats.retain(|node, _| nodes.contains(node));
+
+        // A relay user without a report since the last tick is no longer connected directly.
+        self.heartbeats.retain(|node, heartbeat| nodes.contains(node) || !heartbeat.is_requested);
         for node in &nodes {
-            self.heartbeats.entry(*node).or_default().is_requested = true;
+            self.heartbeats.entry(*node).or_default();
         }
+        for heartbeat in self.heartbeats.values_mut() {
+            heartbeat.is_requested = true;
+        }
+
         if !nodes.is_empty() {
-            self.out.push_back(Output::CheckTraffic { nodes });
+            self.out.push_back(Output::CheckTraffic { nodes, is_periodic: true });
         }
     }
 
-    /// Handles the traffic of a member, if that is a neighbour.
-    fn on_neighbour_traffic(
-        &mut self,
-        now: Instant,
-        node: NodeId,
-        received_at: Instant,
-        round_trip: Duration,
-    ) {
-        let silence_max = self.silence_max();
+    /// Handles the traffic of a member, if that is a neighbour or a directly connected relay user.
+    fn on_heartbeat_traffic(&mut self, now: Instant, node: NodeId, traffic: ConnectionTraffic) {
+        let ConnectionTraffic { received_at, round_trip, is_relayed } = traffic;
+        if !is_relayed && self.uses_relays(node) {
+            self.heartbeats.entry(node).or_default();
+        }
+
+        let silence_max = self.silence_max(node);
         let timeout = self.response_timeout(node);
         let Some(heartbeat) = self.heartbeats.get_mut(&node) else { return };
         let is_tick = std::mem::take(&mut heartbeat.is_requested);
         let is_new = heartbeat.received_at.is_none_or(|last| last < received_at);
         if is_new {
             heartbeat.received_at = Some(received_at);
+            heartbeat.is_relayed = is_relayed;
         }
 
         if let Some(deadline) = heartbeat.ping_deadline {
@@ -366,7 +396,9 @@ impl Swim {
             let was_steady = heartbeat.steady >= STEADY_TICKS;
             heartbeat.steady = 0;
 
-            let is_overdue = now.saturating_duration_since(received_at) >= silence_max;
+            // Another connection to the member may have had a later packet than the reported one.
+            let heard_at = heartbeat.received_at.unwrap_or(received_at);
+            let is_overdue = now.saturating_duration_since(heard_at) >= silence_max;
             if was_steady || is_overdue {
                 heartbeat.ping_deadline = Some(now + timeout);
                 self.timers.set(Timer::Heartbeat(node), now + timeout);
@@ -375,15 +407,35 @@ impl Swim {
         }
     }
 
-    /// Requests the traffic of a neighbour whose acknowledgement is due.
+    /// Requests the traffic of a member whose acknowledgement is due.
     pub(super) fn heartbeat_due(&mut self, node: NodeId) {
-        self.out.push_back(Output::CheckTraffic { nodes: BTreeSet::from([node]) });
+        // A relay has many pings due at once, and each request goes through all connections.
+        if let Some(Output::CheckTraffic { nodes, is_periodic: false }) = self.out.back_mut() {
+            nodes.insert(node);
+        } else {
+            let nodes = BTreeSet::from([node]);
+            self.out.push_back(Output::CheckTraffic { nodes, is_periodic: false });
+        }
     }
 
-    /// Returns the silence after which the next tick pings a neighbour, so that each is heard once in a round.
-    fn silence_max(&self) -> Duration {
-        let others = u32::try_from(self.heartbeats.len().saturating_sub(1)).unwrap_or(u32::MAX);
-        self.config.probe_interval.saturating_mul(others)
+    /// Returns the silence after which the next tick pings a member.
+    fn silence_max(&self, node: NodeId) -> Duration {
+        let is_relayed = self.heartbeats.get(&node).is_some_and(|heartbeat| heartbeat.is_relayed);
+
+        let ticks = if is_relayed && self.uses_relays(node) {
+            RELAYED_SILENCE_TICKS
+        } else if self.probe_list.is_neighbour(node) {
+            // Each neighbour is heard once in a round.
+            let others = self.probe_list.neighbours().len().saturating_sub(1);
+            u32::try_from(others).unwrap_or(u32::MAX)
+        } else {
+            RELAY_USER_SILENCE_TICKS
+        };
+        self.config.probe_interval.saturating_mul(ticks)
+    }
+
+    fn uses_relays(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.state.uses_relays())
     }
 
     /// Checks the traffic of a member as long as it is probed or suspected.
@@ -404,7 +456,8 @@ impl Swim {
             member.is_some_and(|member| member.suspicion.is_some() || self.probed.contains(node))
         });
         if !self.watched.is_empty() {
-            self.out.push_back(Output::CheckTraffic { nodes: self.watched.clone() });
+            let nodes = self.watched.clone();
+            self.out.push_back(Output::CheckTraffic { nodes, is_periodic: false });
             self.schedule_traffic_check(now);
         }
     }
@@ -416,9 +469,9 @@ impl Swim {
         now: Instant,
         node: NodeId,
         incarnation: u64,
-        received_at: Instant,
-        round_trip: Duration,
+        traffic: ConnectionTraffic,
     ) {
+        let ConnectionTraffic { received_at, round_trip, .. } = traffic;
         let Some(member) = self.members.get_mut(&node) else { return };
         // A later process of the node does not keep the known incarnation alive.
         if incarnation > member.state.seen.stamp().incarnation() {
@@ -432,7 +485,7 @@ impl Swim {
         }
 
         self.on_probe_traffic(node, received_at);
-        self.on_neighbour_traffic(now, node, received_at, round_trip);
+        self.on_heartbeat_traffic(now, node, traffic);
     }
 }
 

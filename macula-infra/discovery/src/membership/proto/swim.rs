@@ -34,7 +34,7 @@ use super::broadcasts::BroadcastQueue;
 use super::first_view::FirstView;
 use super::health::{Awareness, Postponement, StallDetector};
 use super::probe_list::ProbeList;
-use super::probing::Heartbeat;
+use super::probing::{ConnectionTraffic, Heartbeat};
 use super::table::{Departed, MemberEntry, ViewChecksums};
 use super::unverified::Unverified;
 use crate::round_trip::RttEstimator;
@@ -515,8 +515,9 @@ impl Machine for Swim {
             Input::Undelivered { to } => self.on_undelivered(now, to),
             Input::Disconnected { node } => self.on_disconnected(now, node),
             Input::Connected { node } => self.on_connected(now, node),
-            Input::Traffic { node, incarnation, received_at, round_trip } => {
-                self.on_traffic(now, node, incarnation, received_at, round_trip);
+            Input::Traffic { node, incarnation, received_at, round_trip, is_relayed } => {
+                let traffic = ConnectionTraffic { received_at, round_trip, is_relayed };
+                self.on_traffic(now, node, incarnation, traffic);
             }
             Input::Revoked { node } => self.forget_revoked(now, node),
             Input::ChangeRecord { addresses, role } => self.change_record(now, addresses, role),

@@ -1,24 +1,32 @@
 //! Liveness of connected neighbours by the packets of the transport.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use macula_core::identity::NodeId;
 use macula_core::machine::Machine as _;
 use macula_core::sim::Address;
+use macula_infra_transport::contact::Contact;
+use macula_infra_transport::overlay::Overlay;
 
 use super::super::super::event::Event;
+use super::super::super::update::{AccusedStatus, NodeRecord};
 use super::super::{GossipBody, Message};
-use super::directed::{swim, tell, wake};
-use super::{Config, Input, Output, Swim, ms, node, secs};
+use super::directed::{claim, message_from, swim, tell, wake};
+use super::fixture::update;
+use super::{Config, Input, Output, Swim, ms, node, presence, secs, unsigned};
 
-/// Node that is connected to six neighbours.
+/// Node that is connected to all members.
 struct Connected {
     swim: Swim,
     now: Instant,
     received_at: BTreeMap<NodeId, Instant>,
     /// True if packets of all neighbours arrive all the time.
     is_busy: bool,
+    /// True if all connections go through a relay.
+    is_relayed: bool,
+    /// Members whose records have a relayed address.
+    relay_users: BTreeSet<NodeId>,
     crashed: Option<NodeId>,
     transport_pings: usize,
     probes: usize,
@@ -26,22 +34,53 @@ struct Connected {
 }
 
 impl Connected {
+    /// Creates a node with six neighbours.
     fn new(is_busy: bool) -> Self {
-        let (swim, now) = swim(6, Config::default());
-        let received_at = (1..=6).map(|number| (node(Address(number)), now)).collect();
+        Self::with_members(6, is_busy)
+    }
+
+    fn with_members(members: u32, is_busy: bool) -> Self {
+        let (swim, now) = swim(members, Config::default());
+        let received_at = (1..=members).map(|number| (node(Address(number)), now)).collect();
         let (crashed, suspected_at) = (None, None);
         let mut connected = Self {
             swim,
             now,
             received_at,
             is_busy,
+            is_relayed: false,
+            relay_users: BTreeSet::new(),
             crashed,
             transport_pings: 0,
             probes: 0,
             suspected_at,
         };
-        connected.run(secs(20));
-        Self { transport_pings: 0, probes: 0, ..connected }
+        connected.settle();
+        connected
+    }
+
+    /// Creates an idle node whose members all use relays.
+    fn with_relay_users(members: u32, is_relayed: bool) -> Self {
+        let mut connected = Self { is_relayed, ..Self::with_members(members, false) };
+        for number in 1..=members {
+            let member = node(Address(number));
+            let contact = Contact::new(member, [Overlay::address_of(member)]);
+            let record = unsigned(NodeRecord { contact, ..presence(Address(number), 1, 1) });
+            connected.relay_users.insert(member);
+            connected.tell(message_from(number, vec![update(record)], GossipBody::Gossip));
+        }
+        connected.settle();
+        connected
+    }
+
+    /// Runs until all updates are gossiped, and resets the counters.
+    fn settle(&mut self) {
+        self.run(secs(20));
+        while self.swim.stats().broadcasts > 0 {
+            self.run(secs(20));
+        }
+        self.transport_pings = 0;
+        self.probes = 0;
     }
 
     /// Records a packet of a node. Returns false if the node has crashed.
@@ -55,7 +94,10 @@ impl Connected {
 
     fn apply(&mut self, output: Output) {
         match output {
-            Output::CheckTraffic { nodes } => {
+            Output::CheckTraffic { mut nodes, is_periodic } => {
+                if is_periodic && !self.is_relayed {
+                    nodes.extend(&self.relay_users);
+                }
                 for node in nodes {
                     if self.is_busy {
                         self.receive(node);
@@ -66,6 +108,7 @@ impl Connected {
                         incarnation: 1,
                         received_at,
                         round_trip: ms(1),
+                        is_relayed: self.is_relayed,
                     });
                 }
             }
@@ -99,10 +142,20 @@ impl Connected {
 
     /// Returns the time from the crash of a neighbour until it is suspected.
     fn time_to_suspect(&mut self) -> Duration {
+        self.time_to_suspect_member(node(Address(1)))
+    }
+
+    fn time_to_suspect_member(&mut self, member: NodeId) -> Duration {
         let crashed_at = self.now;
-        self.crashed = Some(node(Address(1)));
-        self.run(secs(10));
-        self.suspected_at.unwrap() - crashed_at
+        self.crashed = Some(member);
+        self.run(secs(20));
+        self.suspected_at.expect("the crashed member was not suspected") - crashed_at
+    }
+
+    /// Returns a member that is no neighbour.
+    fn distant_member(&self) -> NodeId {
+        let mut members = self.received_at.keys().copied();
+        members.find(|member| !self.swim.probe_list.is_neighbour(*member)).unwrap()
     }
 }
 
@@ -123,4 +176,58 @@ fn neighbour_is_pinged_as_soon_as_its_steady_traffic_ends() {
     assert_eq!((busy.transport_pings, busy.probes), (0, 0));
     let response_timeout = busy.swim.response_timeout(node(Address(1)));
     assert!(busy.time_to_suspect() <= ms(500) + response_timeout * 3);
+}
+
+#[test]
+fn idle_relay_users_get_one_ping_in_15_s_through_a_relay() {
+    let mut device = Connected::with_relay_users(6, true);
+    device.run(secs(60));
+    assert_eq!((device.transport_pings, device.probes), (6 * 4, 0));
+
+    let response_timeout = device.swim.response_timeout(node(Address(1)));
+    assert!(device.time_to_suspect() <= ms(15_500) + response_timeout * 3);
+}
+
+#[test]
+fn relayed_neighbours_without_own_relays_get_one_ping_in_a_round() {
+    let mut device = Connected { is_relayed: true, ..Connected::new(false) };
+    device.run(secs(60));
+    assert_eq!(device.transport_pings, 6 * 24);
+}
+
+#[test]
+fn relay_suspects_crashed_relay_user_that_is_no_neighbour() {
+    let mut relay = Connected::with_relay_users(20, false);
+    relay.run(secs(60));
+    assert_eq!((relay.transport_pings, relay.probes), (20 * 24, 0));
+
+    let member = relay.distant_member();
+    let response_timeout = relay.swim.response_timeout(member);
+    assert!(relay.time_to_suspect_member(member) <= secs(3) + response_timeout * 3);
+}
+
+#[test]
+fn relay_forgets_heartbeat_of_disconnected_relay_user() {
+    let mut relay = Connected::with_relay_users(20, false);
+    let member = relay.distant_member();
+    assert!(relay.swim.heartbeats.contains_key(&member));
+
+    relay.relay_users.remove(&member);
+    relay.run(secs(2));
+    assert!(!relay.swim.heartbeats.contains_key(&member));
+}
+
+#[test]
+fn relayed_neighbour_confirms_suspicion_before_its_next_ping() {
+    let mut device = Connected::with_relay_users(6, true);
+    let member = node(Address(1));
+    device.receive(member);
+    device.crashed = Some(member);
+    device.run(secs(3));
+    assert_eq!(device.swim.stats().suspicions, 0);
+
+    let accusation = claim(1, 1, AccusedStatus::Suspect, 2);
+    device.tell(message_from(2, vec![accusation], GossipBody::Gossip));
+    device.run(device.swim.response_timeout(member) * 3);
+    assert_eq!(device.swim.stats().suspicions, 1);
 }

@@ -125,7 +125,13 @@ impl Model {
             Op::Hint(address, 1) => Input::Connected { node: node(address) },
             Op::Hint(address, 2) => {
                 let (received_at, round_trip) = (self.now, ms(300));
-                Input::Traffic { node: node(address), incarnation: 2, received_at, round_trip }
+                Input::Traffic {
+                    node: node(address),
+                    incarnation: 2,
+                    received_at,
+                    round_trip,
+                    is_relayed: false,
+                }
             }
             Op::Hint(address, _) => Input::Undelivered { to: node(address) },
             Op::Present(number) => {

@@ -13,7 +13,13 @@ use super::{Event, Input, Output, ms, secs};
 
 /// Reports the last packet of member 1.
 fn traffic(received_at: Instant, round_trip_ms: u64) -> Input {
-    Input::Traffic { node: id(1), incarnation: 1, received_at, round_trip: ms(round_trip_ms) }
+    Input::Traffic {
+        node: id(1),
+        incarnation: 1,
+        received_at,
+        round_trip: ms(round_trip_ms),
+        is_relayed: false,
+    }
 }
 
 /// Returns a node whose only member has just responded to a probe, and has reported traffic.

@@ -54,10 +54,15 @@ impl Observer {
             }
         }
         for output in outputs {
-            if matches!(output, Output::CheckTraffic { nodes } if nodes.contains(&slow)) {
+            if matches!(output, Output::CheckTraffic { nodes, .. } if nodes.contains(&slow)) {
                 let (received_at, round_trip) = (self.now.min(self.silent_at), self.round_trip);
-                let traffic =
-                    Input::Traffic { node: slow, incarnation: self.life, received_at, round_trip };
+                let traffic = Input::Traffic {
+                    node: slow,
+                    incarnation: self.life,
+                    received_at,
+                    round_trip,
+                    is_relayed: false,
+                };
                 seen.extend(self.tell(traffic));
             }
         }

@@ -23,7 +23,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::calls::OpenCalls;
 use crate::error::Error;
 use crate::files::SavedLists;
-use crate::issuer::{IssuerAuthority, RequestSender};
+use crate::issuer::{IssuerAuthority, IssuerCaller};
 use crate::local::{EnrolmentParts, LocalState};
 use crate::proto::Input;
 use crate::registry::RecordStore;
@@ -215,9 +215,7 @@ impl Shared {
         let asked = async {
             if issuer == self.credentials().node() {
                 // The owner of this node has the issuer's key, so a role would protect nothing.
-                return self
-                    .serve(RequestSender { node: issuer, is_operator: true }, request)
-                    .await;
+                return self.serve(IssuerCaller { node: issuer, is_operator: true }, request).await;
             }
 
             let unreachable = |error| {
@@ -235,7 +233,7 @@ impl Shared {
     /// Responds to a request as an issuer.
     pub(crate) async fn serve(
         &self,
-        requester: RequestSender,
+        requester: IssuerCaller,
         request: &IssuerRequest,
     ) -> IssuerResult {
         let issuer = self.issuer.borrow().clone().ok_or(Error::NoIssuer)?;

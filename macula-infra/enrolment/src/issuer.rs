@@ -42,7 +42,7 @@ const LIST_VALIDITY: Duration = DAY.saturating_mul(3_650);
 
 /// Node from which an issuer has a request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RequestSender {
+pub(crate) struct IssuerCaller {
     pub(crate) node: NodeId,
     /// True if the node may invite and revoke other nodes.
     pub(crate) is_operator: bool,
@@ -103,7 +103,7 @@ impl IssuerAuthority {
     pub(crate) async fn serve(
         &self,
         local: &LocalState,
-        requester: RequestSender,
+        requester: IssuerCaller,
         request: &IssuerRequest,
     ) -> IssuerResult {
         let result = self.decide(local, requester, request).await;
@@ -131,7 +131,7 @@ impl IssuerAuthority {
     async fn decide(
         &self,
         local: &LocalState,
-        requester: RequestSender,
+        requester: IssuerCaller,
         request: &IssuerRequest,
     ) -> IssuerResult {
         if !request.proves_itself() && !requester.is_operator {

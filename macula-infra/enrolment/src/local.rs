@@ -1,4 +1,4 @@
-//! What an issuer needs of its own node: settings, credentials, the store and the files.
+//! State of its own node that an issuer needs: settings, credentials, the store and the files.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use crate::calls::send;
 use crate::client::{Enrolment, Shared, is_operator};
 use crate::error::Error;
-use crate::issuer::RequestSender;
+use crate::issuer::IssuerCaller;
 use crate::proto::Input;
 use crate::wire::{
     AFTER_RENEWAL, AT_CONNECTION, CHAIN, IssuerRequest, IssuerResult, LISTS, ListMessage, REQUEST,
@@ -174,7 +174,7 @@ impl EnrolmentSession {
         };
 
         let requester =
-            RequestSender { node: link.node(), is_operator: is_operator(&link.peer().roles) };
+            IssuerCaller { node: link.node(), is_operator: is_operator(&link.peer().roles) };
         let shared = Arc::clone(&self.shared);
         let in_flight = link.acquire_for_peer();
         drop(tokio::spawn(async move {

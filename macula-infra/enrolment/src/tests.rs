@@ -23,7 +23,7 @@ use macula_infra_transport::tls::{Credentials, Enforcement, KeyAndChain, RealmAu
 use parking_lot::Mutex;
 
 use crate::applicant::verify_enrolment;
-use crate::issuer::RequestSender;
+use crate::issuer::IssuerCaller;
 use crate::wire::{IssuerRequest, IssuerResult, WireChain, to_wire};
 use crate::{
     Config, Enrolment, EnrolmentFiles, EnrolmentParts, EnrolmentToken, Error, Invitation,
@@ -210,7 +210,7 @@ async fn invite(issuer: &Enrolment, name: &str, roles: &[&str], uses_max: u32) -
 
 /// Sends a request as a member without a role does.
 async fn send(issuer: &Enrolment, request: &IssuerRequest) -> IssuerResult {
-    issuer.0.serve(RequestSender { node: key(250).node_id(), is_operator: false }, request).await
+    issuer.0.serve(IssuerCaller { node: key(250).node_id(), is_operator: false }, request).await
 }
 
 fn enrol_request(token: &EnrolmentToken, seed: u8) -> IssuerRequest {

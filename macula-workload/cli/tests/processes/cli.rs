@@ -42,7 +42,7 @@ fn init_creates_realm_with_first_node_and_overwrites_no_file() {
     let home = folder.at("home");
     let made = run_json(&["init", &home, "--realm", "lobby", "--role", "gateway", "--json"]);
     assert_eq!(made["realm"], "lobby");
-    assert_eq!(made["files"].as_array().unwrap().len(), 6);
+    assert_eq!(made["files"].as_array().unwrap().len(), 8);
     for key in ["node.key", "realm.key"] {
         let mode =
             std::fs::metadata(folder.path.join("home").join(key)).unwrap().permissions().mode();

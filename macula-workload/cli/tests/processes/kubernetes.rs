@@ -183,9 +183,10 @@ fn manifest_enrols_workers_while_a_voter_is_down() {
 
     [5, 6].into_iter().for_each(|pod| pods.start_worker(pod));
     cluster.until("two workers are members", || {
-        let listing = cluster.ask(1, json!({ "command": "identity_list" })).unwrap_or_default();
+        let request = admin::AdminRequest::from(admin::op::IdentityList { matching: None });
+        let listing = request.send(&pods.socket(1)).unwrap_or_default();
         let is_worker =
-            |node: &&Value| node["roles"] == json!(["worker"]) && node["member"] == true;
+            |node: &&Value| node["roles"] == json!(["worker"]) && node["in_mesh"] == true;
         items(&listing["nodes"]).iter().filter(is_worker).count() == 2
     });
 }

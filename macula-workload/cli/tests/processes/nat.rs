@@ -209,14 +209,18 @@ fn direct_path_that_carries_no_data_is_left_for_relay() {
 fn paths_whose_mtu_falls_are_left_for_tcp_and_relay() {
     use Network::{Cone, Public};
     in_lab(|| {
-        for (networks, path) in
-            [([Cone, Public], "direct"), ([Public; 2], "direct"), ([Cone; 2], "punched")]
-        {
+        for networks in [[Cone, Public], [Public; 2], [Cone; 2]] {
             let folders = Folders::new("nat-mtu");
             two_sites(networks);
             // No connection ends by its timeout while the test waits.
             let [seed, a, b] = start(&folders, &["transport.idle_timeout=10m"]);
-            a.until_path(&b, path);
+            // The first call starts both a dial and hole punching, and either can reach a public node first.
+            let has_udp_path = || {
+                ["direct", "punched"]
+                    .map(serde_json::Value::from)
+                    .contains(&a.peer_field(&b, "path"))
+            };
+            until("a path over UDP", || a.calls(&b) && has_udp_path());
 
             firewall(
                 "",

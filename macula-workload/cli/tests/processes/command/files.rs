@@ -107,7 +107,7 @@ fn realm_commands_leave_no_files_when_list_of_certificates_is_damaged() {
     let (list, key) = (read(&folders, "a/issued.txt"), read(&folders, "a/realm.key"));
     fs::write(folders.at("a/issued.txt"), format!("{list}damaged\n")).unwrap();
     let init = "init b --join a --listen 127.0.0.1:0";
-    prints(&folders, init, 1, "issued.txt:2: expected a serial number");
+    prints(&folders, init, 1, "issued.txt:3: expected a serial number");
     assert!(!folders.path.join("b").exists());
 
     let move_key = "identity move-authority --dir a --authority usb --json";

@@ -6,10 +6,6 @@ use super::super::{Folders, until};
 use super::lab::{LabNode, Network, firewall, in_lab, public_ip, shell};
 use super::{start, two_sites};
 
-/// Rule by which the nodes are not all equal.
-const DENIAL: &str =
-    r#"access.rules=[{ effect = "deny", actions = ["call"], names = ["bank.**"] }]"#;
-
 /// Counts the packets that a site sends to the router or into the private network of the other.
 fn count_packets(from: u8, to: u8) {
     let addresses = format!("{}, 192.168.{to}.0/24", public_ip(to, 2));
@@ -37,7 +33,7 @@ fn nodes_send_nothing_to_other_site_until_program_calls() {
         two_sites([Network::Cone; 2]);
         count_packets(1, 2);
         count_packets(2, 1);
-        let [_seed, a, b] = start(&folders, &["transport.listen=[]", DENIAL]);
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
         until("the connection for upkeep", || is_idle(&a, &b) && is_idle(&b, &a));
         assert_eq!([1, 2].map(has_sent), [false; 2]);
 
@@ -52,7 +48,7 @@ fn idle_nodes_without_denying_rules_take_their_pings_off_the_relay() {
     in_lab(|| {
         let folders = Folders::new("nat-unrestricted");
         two_sites([Network::Cone; 2]);
-        let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]", "access.rules=[]"]);
         until("the path", || a.peer_field(&b, "path") == "punched");
     });
 }
@@ -63,7 +59,7 @@ fn published_message_makes_nodes_punch_path() {
     in_lab(|| {
         let folders = Folders::new("nat-publish");
         two_sites([Network::Cone; 2]);
-        let [_seed, a, b] = start(&folders, &["transport.listen=[]", DENIAL]);
+        let [_seed, a, b] = start(&folders, &["transport.listen=[]"]);
         until("the connection for upkeep", || is_idle(&a, &b) && is_idle(&b, &a));
 
         let mut subscriber = b.spawn(&["sub", "news", "--count", "1"]);
@@ -82,7 +78,7 @@ fn restarted_node_dials_no_router_and_punches_path() {
     in_lab(|| {
         let folders = Folders::new("nat-restarted");
         two_sites([Network::Unfiltered; 2]);
-        let [_seed, a, b] = start(&folders, &[DENIAL]);
+        let [_seed, a, b] = start(&folders, &[]);
         until("the connection for upkeep", || is_idle(&a, &b) && is_idle(&b, &a));
         until("the routing table", || {
             a.ask(&["dht", "table"]).to_string().contains(&b.running.node)

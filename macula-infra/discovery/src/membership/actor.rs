@@ -14,6 +14,7 @@ use macula_core::path::InvalidId;
 use macula_core::random::SeededRng;
 use macula_core::supervision::{Start, Worker};
 use macula_infra_peers::actor_inbox::AttachGuard;
+use macula_infra_peers::link::PeerConnection;
 use macula_infra_peers::outbound::{FrameSender, OutgoingFrame};
 use macula_infra_peers::pool::metrics::remembered;
 use macula_infra_transport::TWIN_HINT;
@@ -221,7 +222,7 @@ impl Effects<Swim> for MembershipEffects {
     }
 
     fn observe(&mut self, swim: &Swim) {
-        if self.trust_changes.has_changed().unwrap_or(false) {
+        if self.trust_changes.has_changed().unwrap_or(false) && !self.has_revoked_connection() {
             self.trust_changes.mark_unchanged();
             self.report_revoked(swim);
         }
@@ -260,6 +261,15 @@ impl Effects<Swim> for MembershipEffects {
 }
 
 impl MembershipEffects {
+    /// Returns true until the transport has closed the connections of revoked peers. Their callers learn the reason only so.
+    fn has_revoked_connection(&self) -> bool {
+        let credentials = &self.membership.0.credentials;
+        let is_revoked = |link: &Arc<PeerConnection>| {
+            link.ended().is_none() && credentials.is_revoked(&link.peer().current_chain())
+        };
+        credentials.enforces() && self.frames.pool().links().iter().any(is_revoked)
+    }
+
     /// Reports the members and the departed ones whose certificates are revoked.
     fn report_revoked(&self, swim: &Swim) {
         let shared = &self.membership.0;

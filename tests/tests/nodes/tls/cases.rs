@@ -55,9 +55,11 @@ fn issuers() -> Vec<Case> {
     let above = pki::signed(&pki::leaf(pki::node(3)), &pki::pair(3), &pki::home());
     let issuer = Issuer::new(pki::leaf(pki::node(3)), pki::pair(3));
     let below = pki::signed(&leaf, &pki::pair(BAD), &issuer);
-    // An intermediate authority below one that may have none.
+    // Two intermediate authorities below one that may have one.
+    let upper = pki::ca("upper", BasicConstraints::Unconstrained);
+    let topmost = pki::signed(&upper, &pki::pair(5), &pki::home());
     let between = pki::ca("between", BasicConstraints::Constrained(0));
-    let intermediate = pki::signed(&between, &pki::pair(4), &pki::home());
+    let intermediate = pki::signed(&between, &pki::pair(4), &Issuer::new(upper, pki::pair(5)));
     let issuer = Issuer::new(between, pki::pair(4));
     let deep = pki::signed(&leaf, &pki::pair(BAD), &issuer);
     let own = pki::ca(&pki::node(BAD).to_string(), BasicConstraints::Constrained(0));
@@ -76,7 +78,11 @@ fn issuers() -> Vec<Case> {
         Case::both("self-signed", "self_signed", shows(vec![self_signed])),
         Case::both("an authority's certificate as a node's", "authority", shows(vec![own_ca])),
         Case::both("a leaf issued by a leaf", "constraint", shows(vec![below, above])),
-        Case::both("pathlen 0 forbids it", "constraint", shows(vec![deep.clone(), intermediate])),
+        Case::both(
+            "pathlen forbids it",
+            "constraint",
+            shows(vec![deep.clone(), intermediate, topmost]),
+        ),
         Case::both("an intermediate that is not shown", "unknown_issuer", shows(vec![deep])),
     ]
 }

@@ -31,6 +31,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use macula_core::clock::{Clock as _, TokioClock};
+use macula_core::identity::Keypair;
+use macula_infra::transport::overlay::Overlay;
 use macula_tests::nodes::Wait;
 use macula_workload::kv::command::Compare;
 use macula_workload::{Config, Node};
@@ -136,6 +138,7 @@ fn churn(size: Size, also: fn(&Node) -> Result<()>) -> Result<Vec<String>> {
         realm.seeds = vec![seed];
         fill_event_log(&stays).await?;
         fill_raft_log(&stays).await?;
+        start_relayed_dialler(&stays).await?;
         for rounds in [0..size.filling, size.filling..size.rounds] {
             let mut others = VecDeque::new();
             for _ in 0..TRANSIENT {
@@ -190,6 +193,14 @@ async fn fill_raft_log(node: &Node) -> Result<()> {
             node.kv().compare_and_set("absent", Compare::Exists, vec![0; 64 << 10]).await?;
         ensure!(stored.is_err(), "the store has taken a value whose condition is false");
     }
+    Ok(())
+}
+
+/// Dials a relayed address. The first such dial starts a QUIC endpoint of megabytes, and a relay may need one only late.
+async fn start_relayed_dialler(node: &Node) -> Result<()> {
+    let absent = Keypair::from_seed([254; 32]).node_id();
+    node.mesh().add_address(absent, [Overlay::address_of(absent)]);
+    ensure!(node.mesh().connect(absent).await.is_err(), "a node that does not exist has responded");
     Ok(())
 }
 

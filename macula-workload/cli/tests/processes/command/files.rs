@@ -117,7 +117,10 @@ fn realm_commands_leave_no_files_when_list_of_certificates_is_damaged() {
 
     fs::write(folders.at("a/issued.txt"), list).unwrap();
     let moved: Value = serde_json::from_str(&prints(&folders, move_key, 0, "off-line")).unwrap();
-    assert_eq!(moved["files"], json!(["usb/realm.pem", "usb/issued.txt", "usb/realm.key"]));
+    assert_eq!(
+        moved["files"],
+        json!(["usb/realm.pem", "usb/issued.txt", "usb/names.txt", "usb/realm.key"])
+    );
     assert_eq!(read(&folders, "usb/realm.key"), key);
 }
 

@@ -106,8 +106,11 @@ fn found(bug: ForwardingDefect, faults: Faults) -> FailedSeed {
 #[needs(slow_tier)]
 #[test]
 fn injected_forwarding_over_dead_relay_is_detected() {
-    let reason = found(ForwardingDefect::StaysWithTheDead, CRASHES).reason;
+    // A relay has to stay down for longer than a call may take. Otherwise the call waits for its return.
+    let faults = Faults { down_max: Duration::from_secs(6), ..CRASHES };
+    let FailedSeed { seed, reason, .. } = found(ForwardingDefect::StaysWithTheDead, faults);
     assert!(reason.contains("has broken") || reason.contains("has failed"), "{reason}");
+    assert_eq!(run(world(seed).faults(faults), Storm::GENTLE).map(drop), Ok(()), "without the bug");
 }
 
 #[needs(slow_tier)]

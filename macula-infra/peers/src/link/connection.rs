@@ -254,7 +254,7 @@ impl PeerConnection {
 
     /// Records that the connection carries a call or a message of a program, in either direction.
     ///
-    /// That is the node's reason to look for a direct path, so only a relayed connection reports it.
+    /// Such traffic is the node's reason to look for a direct path, so only a relayed connection reports it.
     pub fn mark_needed(&self) {
         if self.peer.path.carrier != Carrier::Overlay {
             return;

@@ -8,7 +8,7 @@ use crate::error::AdminError;
 use crate::exit::ExitReason;
 use crate::overrides::{Overrides, PolicyValue, PolicyValues};
 use crate::path::{ChildId, Path, PathInternals as _};
-use crate::policy::{ChildPolicy, Intensity, Restart, SupervisorFlags};
+use crate::policy::{AutoShutdown, ChildPolicy, Intensity, Restart, SupervisorFlags};
 
 use super::child::{Child, OwnStop, StartCause, State};
 use super::settings::{ChildWork, SupervisorSettings};
@@ -85,7 +85,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                     && child.is_given_up
                     && !child.is_live()
                 {
-                    self.check_policy(&spec)?;
+                    self.check_policy(&spec, self.flags.auto_shutdown)?;
                     self.remove(key);
                 }
 
@@ -191,7 +191,11 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Returns the policy of a new child with its overrides, if it is valid.
-    fn check_policy(&self, spec: &Spec<P>) -> Result<ChildPolicy, AdminError> {
+    fn check_policy(
+        &self,
+        spec: &Spec<P>,
+        auto_shutdown: AutoShutdown,
+    ) -> Result<ChildPolicy, AdminError> {
         let settings = &self.settings;
         let policy = settings.policy_with(
             &settings.overrides,
@@ -199,7 +203,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             spec.policy,
             &self.work_of(spec),
         );
-        policy.check(self.flags.auto_shutdown)?;
+        policy.check(auto_shutdown)?;
 
         let declared = (settings.intensity_of)(&spec.payload);
         let intensity =
@@ -218,7 +222,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Checks a spec and puts it at the end of the list, down.
     pub(super) fn add_child(&mut self, spec: Spec<P>) -> Result<ChildKey, AdminError> {
         let declared = spec.policy;
-        let policy = self.check_policy(&spec)?;
+        let policy = self.check_policy(&spec, self.flags.auto_shutdown)?;
 
         if let Some(id) = &spec.id
             && let Some(child) = self.key_of(id).and_then(|key| self.children.get(&key))
@@ -279,9 +283,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         declared: SupervisorFlags,
         specs: Vec<Spec<P>>,
     ) -> Result<(), AdminError> {
-        let settings = &self.settings;
-        let overrides = &settings.overrides;
-        let flags = overrides.get(&settings.path).apply_flags(declared);
+        let flags = self.settings.overrides.get(&self.settings.path).apply_flags(declared);
         flags.check(self.dynamic)?;
         if self.dynamic && !specs.is_empty() {
             return Err(AdminError::Dynamic);
@@ -290,9 +292,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let mut seen = std::collections::BTreeSet::new();
         for spec in &specs {
             let id = spec.id.clone().ok_or(AdminError::MissingId)?;
-            settings
-                .policy_with(overrides, Some(&id), spec.policy, &self.work_of(spec))
-                .check(flags.auto_shutdown)?;
+            self.check_policy(spec, flags.auto_shutdown)?;
             if !seen.insert(id.clone()) {
                 return Err(AdminError::DuplicateId(id));
             }

@@ -1,10 +1,12 @@
 //! Replies to admin requests, and the children that stay listed.
 
+use std::time::Duration;
+
 use super::stepper::{DELAYED, SECOND, Stepper, TEMPORARY, TICK, TRANSIENT, WORKER, flags, spec};
 use crate::error::AdminError;
 use crate::path::ChildId;
-use crate::policy::Strategy::OneForOne;
-use crate::policy::{AutoShutdown, ChildPolicy, IllegalPolicy, SupervisorFlags};
+use crate::policy::Strategy::{OneForAll, OneForOne};
+use crate::policy::{AutoShutdown, ChildPolicy, IllegalPolicy, Intensity, SupervisorFlags};
 use crate::proto::{
     AdminReply, ChildCounts, ChildInfo, ChildKey, FailureRow, Input, Request, Spec,
     SupervisorMachine,
@@ -73,6 +75,21 @@ fn reconfigure_checks_flags_against_policies_that_stay() {
     let error = tree.refusal(Request::Reconfigure { flags: flags(OneForOne), specs: Vec::new() });
     assert_eq!(error, AdminError::Illegal(IllegalPolicy::SignificantWithoutAutoShutdown));
     tree.reconfigure(OneForOne, vec![spec("a", TRANSIENT)]);
+}
+
+#[test]
+fn reconfigure_changes_nothing_if_intensity_of_child_is_invalid() {
+    for id in ["a", "c"] {
+        let mut tree = Stepper::running(flags(OneForOne), &[WORKER]);
+        tree.machine.settings.intensity_of =
+            |payload| (*payload == 1).then_some(Intensity { restarts: 1, period: Duration::ZERO });
+
+        let specs = vec![spec("b", WORKER), Spec { payload: 1, ..spec(id, WORKER) }];
+        let error = tree.refusal(Request::Reconfigure { flags: flags(OneForAll), specs });
+        assert_eq!(error, AdminError::Illegal(IllegalPolicy::PeriodTooShort));
+        assert_eq!(tree.machine.flags().strategy, OneForOne);
+        assert!(tree.child("b").is_none());
+    }
 }
 
 #[test]

@@ -19,6 +19,8 @@
 //! - A child has at most one timer, which both `Child::timer` and `timers` hold.
 //! - Keys and ranks come from `next_key`, which only grows. So no key is used twice.
 //! - A group waits for the start or the stop of at most one member.
+//! - `ids`, `order` and the timers of children name only listed children. Other keys, such as those
+//!   of inputs and groups, can outlive their child, and are checked before use.
 
 mod admin;
 mod child;
@@ -278,6 +280,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             Restart::Temporary => child.payload.take(),
             Restart::Permanent | Restart::Transient => child.payload.clone(),
         };
+        let payload = payload.expect("a temporary child is started only once");
         let incarnation = child.incarnation;
         let id = child.id.clone();
 
@@ -287,15 +290,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             self.timers.clear(key, child);
         }
 
-        match payload {
-            Some(payload) => {
-                self.outputs.push_back(Output::Start { key, incarnation, id, payload });
-            }
-            None => {
-                let reason = ExitReason::error("a temporary child is started only once");
-                self.on_start_failed(now, key, reason);
-            }
-        }
+        self.outputs.push_back(Output::Start { key, incarnation, id, payload });
     }
 
     /// Stops a child by its policy. The child must be starting or up.
@@ -341,10 +336,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         let Some(child) = self.children.get_mut(&key) else { return };
         if let State::Stopping { killed } = &mut child.state {
             *killed = true;
-        } else if child.own_stop.is_some() {
-            child.own_stop = Some(OwnStop::Killed);
         } else {
-            return;
+            debug_assert!(child.own_stop.is_some(), "only a child that stops is killed");
+            child.own_stop = Some(OwnStop::Killed);
         }
 
         self.timers.set(key, child, now + KILL_GRACE, ChildDeadline::Stuck);
@@ -371,14 +365,16 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
+    /// Returns a child that must be listed.
+    fn listed_child(&self, key: ChildKey) -> &Child<P> {
+        self.children.get(&key).expect("the child is listed")
+    }
+
     fn event(&mut self, key: ChildKey, change: LifecycleChange) {
-        if let Some(child) = self.children.get(&key) {
-            self.outputs.push_back(Output::Event {
-                id: Some(child.id.clone()),
-                incarnation: child.incarnation,
-                change,
-            });
-        }
+        let child = self.listed_child(key);
+        let id = Some(child.id.clone());
+        let incarnation = child.incarnation;
+        self.outputs.push_back(Output::Event { id, incarnation, change });
     }
 
     fn own_event(&mut self, change: LifecycleChange) {
@@ -386,10 +382,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     fn report(&mut self, now: Instant, key: ChildKey, context: ReportContext, reason: ExitReason) {
-        if let Some(child) = self.children.get(&key) {
-            let child = Box::new(child.info(now, key));
-            self.outputs.push_back(Output::Report { context, reason, child });
-        }
+        let child = Box::new(self.listed_child(key).info(now, key));
+        self.outputs.push_back(Output::Report { context, reason, child });
     }
 
     fn reply(&mut self, ticket: AdminRequestId, reply: AdminReply) {
@@ -402,13 +396,12 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
     /// Removes a child from the list.
     fn remove(&mut self, key: ChildKey) {
-        if let Some(mut child) = self.children.remove(&key) {
-            self.child_restart_windows.remove(&key);
-            child.become_down(key, &mut self.timers, &mut self.live);
-            self.ids.remove(&child.id);
-            self.order.remove(&child.rank);
-            self.set_next_state(key, ChildFate::Gone);
-        }
+        let mut child = self.children.remove(&key).expect("a child is removed only once");
+        self.child_restart_windows.remove(&key);
+        child.become_down(key, &mut self.timers, &mut self.live);
+        self.ids.remove(&child.id);
+        self.order.remove(&child.rank);
+        self.set_next_state(key, ChildFate::Gone);
     }
 
     /// Returns `true` if a failure restarts no siblings.

@@ -20,40 +20,14 @@ use super::{
 
 impl<P: Clone + Debug> SupervisorMachine<P> {
     pub(super) fn request(&mut self, now: Instant, ticket: AdminRequestId, request: Request<P>) {
-        match request {
-            Request::Which => {
-                let children = self.listed().map(|(key, child)| child.info(now, key)).collect();
-                self.reply(ticket, AdminReply::Children(children));
+        if !self.holds(&request) {
+            if let Err(error) = self.serve(now, ticket, request) {
+                self.refuse(ticket, error);
             }
-            Request::WhichOne(target) => match self.find(&target) {
-                Ok((key, child)) => {
-                    let info = Box::new(child.info(now, key));
-                    self.reply(ticket, AdminReply::Child(info));
-                }
-                Err(error) => self.refuse(ticket, error),
-            },
-            Request::Count => {
-                let mut counts = ChildCounts::default();
-                for child in self.children.values() {
-                    counts.add(child.policy.kind, child.is_up());
-                }
-                self.reply(ticket, AdminReply::Counts(counts));
-            }
-            change if self.holds(&change) => {
-                if self.held.len() < HELD_MAX {
-                    self.held.push_back((ticket, change));
-                } else {
-                    self.refuse(ticket, AdminError::Busy);
-                }
-            }
-            _ if matches!(self.phase, Phase::Ending(_) | Phase::Ended) => {
-                self.refuse(ticket, AdminError::ShuttingDown);
-            }
-            change => {
-                if let Err(error) = self.change(now, ticket, change) {
-                    self.refuse(ticket, error);
-                }
-            }
+        } else if self.held.len() < HELD_MAX {
+            self.held.push_back((ticket, request));
+        } else {
+            self.refuse(ticket, AdminError::Busy);
         }
     }
 
@@ -67,13 +41,31 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
     }
 
-    fn change(
+    /// Handles a request that does not wait for the first start.
+    fn serve(
         &mut self,
         now: Instant,
         ticket: AdminRequestId,
         request: Request<P>,
     ) -> Result<(), AdminError> {
         match request {
+            Request::Which => {
+                let children = self.listed().map(|(key, child)| child.info(now, key)).collect();
+                self.reply(ticket, AdminReply::Children(children));
+            }
+            Request::WhichOne(target) => {
+                let (key, child) = self.find(&target)?;
+                let info = Box::new(child.info(now, key));
+                self.reply(ticket, AdminReply::Child(info));
+            }
+            Request::Count => {
+                let counts = self.counts();
+                self.reply(ticket, AdminReply::Counts(counts));
+            }
+            // All further requests change the supervisor.
+            _ if matches!(self.phase, Phase::Ending(_) | Phase::Ended) => {
+                return Err(AdminError::ShuttingDown);
+            }
             Request::Start(spec) => {
                 // A dynamic supervisor refuses `Restart` and `Delete`, so a new child replaces one
                 // that was given up. The check comes first, so that an invalid spec removes
@@ -121,10 +113,16 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 self.reconfigure(now, flags, specs)?;
                 self.reply(ticket, AdminReply::Done);
             }
-            // `request` answers these.
-            Request::Which | Request::WhichOne(_) | Request::Count => {}
         }
         Ok(())
+    }
+
+    fn counts(&self) -> ChildCounts {
+        let mut counts = ChildCounts::default();
+        for child in self.children.values() {
+            counts.add(child.policy.kind, child.is_up());
+        }
+        counts
     }
 
     /// Returns the children in start order, or for a dynamic supervisor in the order of their
@@ -316,10 +314,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             let key = match listed {
                 Some(key) => {
                     let work = self.work_of(&spec);
-                    if let Some(child) = self.children.get_mut(&key) {
-                        child.work = work;
-                        child.payload = Some(spec.payload);
-                    }
+                    let child = self.children.get_mut(&key).expect("the child is listed");
+                    child.work = work;
+                    child.payload = Some(spec.payload);
                     self.set_policy(now, key, spec.policy);
                     key
                 }
@@ -332,7 +329,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         Ok(())
     }
 
-    /// Gives the children a new start order.
+    /// Gives the listed children a new start order.
     fn rank(&mut self, keys: Vec<ChildKey>) {
         if self.dynamic {
             return;
@@ -342,10 +339,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         for key in keys {
             let rank = self.next_key;
             self.next_key += 1;
-            if let Some(child) = self.children.get_mut(&key) {
-                child.rank = rank;
-                self.order.insert(rank, key);
-            }
+            self.children.get_mut(&key).expect("the child is listed").rank = rank;
+            self.order.insert(rank, key);
         }
     }
 }
@@ -494,9 +489,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
 
         // Only named children can have overrides.
         for key in self.ids.values().copied().collect::<Vec<_>>() {
-            if let Some(declared) = self.children.get(&key).map(Child::declared) {
-                self.set_policy(now, key, declared);
-            }
+            let declared = self.listed_child(key).declared();
+            self.set_policy(now, key, declared);
         }
     }
 

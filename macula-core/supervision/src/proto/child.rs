@@ -168,9 +168,8 @@ impl<P> Child<P> {
     }
 
     pub(super) fn become_live(&mut self, state: State, live: &mut usize) {
-        if !self.is_live() {
-            *live += 1;
-        }
+        debug_assert!(!self.is_live(), "two incarnations of a child never overlap");
+        *live += 1;
         self.state = state;
     }
 

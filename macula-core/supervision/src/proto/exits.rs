@@ -9,7 +9,7 @@ use crate::error::AdminError;
 use crate::exit::ExitReason;
 use crate::policy::{AutoShutdown, Backoff, Intensity, Restart, Shutdown, SupervisorFlags};
 
-use super::child::{OwnStop, StartCause, State};
+use super::child::{Child, OwnStop, StartCause, State};
 use super::timer::ChildDeadline;
 use super::{
     AdminReply, AdminRequestId, ChildFate, ChildKey, FailureRow, GiveUpAction, LifecycleChange,
@@ -233,32 +233,24 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     fn on_unrequested_exit(&mut self, now: Instant, key: ChildKey, reason: ExitReason) {
-        match &self.phase {
-            Phase::Ending(_) => {
-                self.reply_to_waiters(key);
-                let permanent = self
-                    .children
-                    .get(&key)
-                    .is_some_and(|child| child.policy.restart == Restart::Permanent);
-                if is_shutdown_error(&reason, permanent) {
-                    self.report(now, key, ReportContext::ShutdownError, reason);
-                }
-                self.release_child(key, ChildFate::Down);
-                self.advance_shutdown(now);
+        // A child was up, so the supervisor has started and has not ended.
+        if matches!(self.phase, Phase::Ending(_)) {
+            self.reply_to_waiters(key);
+            let permanent = self.listed_child(key).policy.restart == Restart::Permanent;
+            if is_shutdown_error(&reason, permanent) {
+                self.report(now, key, ReportContext::ShutdownError, reason);
             }
+            self.release_child(key, ChildFate::Down);
+            self.advance_shutdown(now);
+        } else if self.phase == Phase::Running && self.is_group_idle() {
             // While a group waits for a back-off, none of its members is starting or stopping.
-            Phase::Running if self.is_group_idle() => {
-                self.decide(now, key, reason);
-            }
+            self.decide(now, key, reason);
+        } else if self.ends_alone(key, &reason) {
             // The end has no consequences, and the id can be used again.
-            Phase::Running | Phase::Booting if self.ends_alone(key, &reason) => {
-                self.decide(now, key, reason);
-                self.group_member_done(now, key);
-            }
-            Phase::Running | Phase::Booting => {
-                self.defer(now, key, reason);
-            }
-            Phase::NotStarted | Phase::Ended => {}
+            self.decide(now, key, reason);
+            self.group_member_done(now, key);
+        } else {
+            self.defer(now, key, reason);
         }
     }
 
@@ -301,20 +293,22 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         }
 
         self.release_child(key, ChildFate::Down);
-        if significant && self.ends_with_significant() {
+        if self.shuts_down_after_end(significant) {
             self.own_event(LifecycleChange::AutoShutdown);
             self.end(now, ExitReason::Shutdown);
         }
     }
 
-    fn ends_with_significant(&self) -> bool {
+    /// Returns `true` if the supervisor ends because a child stays down.
+    fn shuts_down_after_end(&self, significant: bool) -> bool {
         match self.flags.auto_shutdown {
             AutoShutdown::Never => false,
-            AutoShutdown::AnySignificant => true,
-            AutoShutdown::AllSignificant => !self
-                .children
-                .values()
-                .any(|child| child.policy.significant && child.state != State::Down),
+            AutoShutdown::AnySignificant => significant,
+            AutoShutdown::AllSignificant => {
+                let remains =
+                    |child: &Child<P>| child.policy.significant && child.state != State::Down;
+                significant && !self.children.values().any(remains)
+            }
         }
     }
 
@@ -412,7 +406,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             GiveUpAction::Escalate => return self.end(now, reason),
         }
 
-        if significant && self.ends_with_significant() {
+        if self.shuts_down_after_end(significant) {
             self.own_event(LifecycleChange::AutoShutdown);
             self.end(now, ExitReason::Shutdown);
         } else if after == RestartAfter::FailedStart {
@@ -439,42 +433,47 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     pub(super) fn wait_until(&mut self, key: ChildKey, at: Instant) {
-        if let Some(child) = self.children.get_mut(&key) {
-            child.become_idle(State::Waiting, &mut self.live);
-            self.timers.set(key, child, at, ChildDeadline::Retry);
-        }
+        let child = self.children.get_mut(&key).expect("only a listed child waits");
+        child.become_idle(State::Waiting, &mut self.live);
+        self.timers.set(key, child, at, ChildDeadline::Retry);
     }
 
     pub(super) fn on_timer(&mut self, now: Instant, key: ChildKey, due: ChildDeadline) {
-        if due == ChildDeadline::OrderLimit {
-            self.end_turn(now);
-        }
-        if matches!(due, ChildDeadline::Wave | ChildDeadline::OrderLimit) {
-            self.stop_wave(now);
-            // All children of this wave may have ended already.
-            self.advance_shutdown(now);
-            return;
+        // The timers of the shutdown have no child.
+        if let Some(child) = self.children.get_mut(&key) {
+            child.timer = None;
         }
 
-        let Some(child) = self.children.get_mut(&key) else { return };
-        child.timer = None;
         match due {
-            ChildDeadline::Wave | ChildDeadline::OrderLimit => {}
+            ChildDeadline::Wave => self.on_wave_due(now),
+            ChildDeadline::OrderLimit => {
+                self.end_turn(now);
+                self.on_wave_due(now);
+            }
             ChildDeadline::Retry => self.retry(now, key),
             ChildDeadline::Probe => {
-                let incarnation = child.incarnation;
+                let incarnation = self.listed_child(key).incarnation;
                 self.outputs.push_back(Output::Probe { key, incarnation });
             }
-            ChildDeadline::StartBound => {
-                if let (State::Starting { .. }, Some(bound)) = (&child.state, child.policy.liveness)
-                {
-                    child.hung = Some(bound);
-                    self.event(key, LifecycleChange::Hung { bound_ms: millis(bound) });
-                    self.stop(now, key);
-                }
-            }
+            ChildDeadline::StartBound => self.on_start_overdue(now, key),
             ChildDeadline::Kill => self.kill(now, key),
             ChildDeadline::Stuck => self.on_stuck(now, key),
+        }
+    }
+
+    fn on_wave_due(&mut self, now: Instant) {
+        self.stop_wave(now);
+        // All children of this wave may have ended already.
+        self.advance_shutdown(now);
+    }
+
+    /// Cancels a start that exceeds the liveness bound, unless a new policy has removed the bound.
+    fn on_start_overdue(&mut self, now: Instant, key: ChildKey) {
+        let child = self.children.get_mut(&key).expect("only a listed child has a timer");
+        if let (State::Starting { .. }, Some(bound)) = (&child.state, child.policy.liveness) {
+            child.hung = Some(bound);
+            self.event(key, LifecycleChange::Hung { bound_ms: millis(bound) });
+            self.stop(now, key);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Sequences over several children: the first start, the restarts of `one_for_all` and
 //! `rest_for_one`, and the shutdown.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::time::Instant;
 
@@ -123,17 +123,16 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Continues the first start although the start of a child has failed. The child waits for its
     /// next start.
     pub(super) fn boot_without(&mut self, now: Instant, key: ChildKey) {
-        if !self.restarts_alone() {
+        if self.restarts_alone()
+            && let Some(group) = &mut self.group
+        {
+            group.current = None;
+            self.restart(now, key, RestartAfter::FailedStart);
+            self.advance_group(now);
+        } else {
             self.group = None;
             self.restart(now, key, RestartAfter::FailedStart);
-            return;
         }
-
-        if let Some(group) = &mut self.group {
-            group.current = None;
-        }
-        self.restart(now, key, RestartAfter::FailedStart);
-        self.advance_group(now);
     }
 
     /// Makes a group of a failed child and the siblings that are restarted with it.
@@ -141,11 +140,10 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// The group also starts the children that the previous group was still to start. After a change of the strategy
     /// or of the start order, these can come before the failed child.
     pub(super) fn form_group(&mut self, now: Instant, cause: ChildKey) {
-        if let Some(mut group) = self.group_of(cause) {
-            group.stopping.retain(|&key| key != cause);
-            self.group = Some(group);
-            self.advance_group(now);
-        }
+        let mut group = self.group_of(cause);
+        group.stopping.retain(|&key| key != cause);
+        self.group = Some(group);
+        self.advance_group(now);
     }
 
     /// Makes a group of a running child and the siblings that are restarted with it.
@@ -157,8 +155,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         ticket: AdminRequestId,
         key: ChildKey,
     ) {
-        self.group =
-            self.group_of(key).map(|group| RestartSequence { request: Some(ticket), ..group });
+        let group = self.group_of(key);
+        self.group = Some(RestartSequence { request: Some(ticket), ..group });
         self.advance_group(now);
     }
 
@@ -174,11 +172,9 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     /// Returns a group that replaces the active one, and restarts a child with its siblings.
-    fn group_of(&mut self, cause: ChildKey) -> Option<RestartSequence> {
+    fn group_of(&mut self, cause: ChildKey) -> RestartSequence {
         let members = self.members_of(cause);
-        if members.is_empty() {
-            return None;
-        }
+        debug_assert!(members.contains(&cause), "the child is in the start order");
 
         let pending = self.group.take().into_iter().flat_map(|group| group.starting);
         let due: BTreeSet<ChildKey> = pending.chain(members.iter().copied()).collect();
@@ -188,13 +184,13 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             .copied()
             .filter(|key| due.contains(key) && self.children.get(key).is_some_and(Child::may_start))
             .collect();
-        Some(RestartSequence {
+        RestartSequence {
             stopping: members,
             starting,
             current: None,
             cause: Some(cause),
             request: None,
-        })
+        }
     }
 
     fn is_independent(&self, key: ChildKey) -> bool {
@@ -218,7 +214,7 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
         self.group.as_ref().is_none_or(|group| {
             group.current.is_none()
                 && group.stopping.is_empty()
-                && group.cause.is_some_and(|cause| self.is_waiting(cause))
+                && group.cause.is_some_and(|cause| is_waiting(&self.children, cause))
         })
     }
 
@@ -333,16 +329,14 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
                 return;
             };
             let cause = group.cause;
-            if cause.is_none() && self.is_waiting(key) {
+            if cause.is_none() && is_waiting(&self.children, key) {
                 // The children before this one are up. Those after it also wait.
-                if let Some(group) = &mut self.group {
-                    group.cause = Some(key);
-                }
+                group.cause = Some(key);
                 continue;
             }
 
             // The group starts after the back-off of its failed child.
-            if cause.is_some_and(|cause| self.is_waiting(cause)) {
+            if cause.is_some_and(|cause| is_waiting(&self.children, cause)) {
                 if self.phase == Phase::Booting {
                     self.finish_boot(now);
                 }
@@ -351,22 +345,15 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
             }
 
             // A member that is not down, or no longer listed, is skipped.
-            if let Some(group) = &mut self.group {
-                group.starting.pop_front();
-            }
+            group.starting.pop_front();
             if self.children.get(&key).is_some_and(|child| child.state == State::Down) {
                 self.make_current(key);
                 let cause = if cause.is_none() { StartCause::Boot } else { StartCause::Group };
                 self.start(now, key, cause);
-                // The result of the start continues the group. An immediate failure has made a new
-                // group, or ended the supervisor.
+                // The result of the start continues the group.
                 return;
             }
         }
-    }
-
-    fn is_waiting(&self, key: ChildKey) -> bool {
-        self.children.get(&key).is_some_and(|child| child.state == State::Waiting)
     }
 
     /// Stops a member of the group. Returns `false` if the member is already down.
@@ -402,9 +389,8 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     }
 
     fn make_current(&mut self, key: ChildKey) {
-        if let Some(group) = &mut self.group {
-            group.current = Some(key);
-        }
+        let group = self.group.as_mut().expect("only an active group starts and stops members");
+        group.current = Some(key);
     }
 
     /// Advances the group if it was waiting for this child, which is now up or down.
@@ -520,27 +506,18 @@ impl<P: Clone + Debug> SupervisorMachine<P> {
     /// Stops the last child in start order that is not down. Returns `false` if all are.
     fn stop_last(&mut self, now: Instant) -> bool {
         // Children that are down leave the order, so that the next call does not pass them again.
-        while let Some((&rank, &key)) = self.order.last_key_value() {
-            let Some(child) = self.children.get_mut(&key) else {
-                self.order.remove(&rank);
-                continue;
-            };
-            match child.state {
-                State::Down => {
-                    self.order.remove(&rank);
-                }
-                State::Waiting => {
-                    child.become_down(key, &mut self.timers, &mut self.live);
-                }
-                State::Starting { .. }
-                | State::Up { .. }
-                | State::Aborting { .. }
-                | State::Stopping { .. } => {
-                    self.stop(now, key);
-                    return true;
-                }
+        // No child is waiting, because the begin of the shutdown has cancelled all restarts.
+        while let Some((_, &key)) = self.order.last_key_value() {
+            if self.listed_child(key).is_live() {
+                self.stop(now, key);
+                return true;
             }
+            self.order.pop_last();
         }
         false
     }
+}
+
+fn is_waiting<P>(children: &BTreeMap<ChildKey, Child<P>>, key: ChildKey) -> bool {
+    children.get(&key).is_some_and(|child| child.state == State::Waiting)
 }

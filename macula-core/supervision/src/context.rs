@@ -115,7 +115,7 @@ impl SharedTreeContext {
             wake_ups: Arc::new(wake_ups),
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             environment,
-            stop_reasons: StopReasonMonitor::start().await?,
+            stop_reasons: StopReasonMonitor::start().await,
             events: RwLock::new(Some(broadcast::Sender::new(EVENTS_LEN_MAX))),
             variants: Mutex::default(),
             load_meter: tokio::sync::Mutex::default(),

@@ -5,6 +5,7 @@
 use std::convert::Infallible;
 use std::io::Write as _;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::Builder;
 use std::time::Duration;
 
 use crate::blocking::RunningCode;
@@ -25,6 +26,10 @@ impl StopWatchdog {
     /// Starts a watchdog for a stop that begins now, and may take until `limit`.
     #[must_use]
     pub fn start(limit: Duration) -> Self {
+        Self::start_on(Builder::new().name("stop-watchdog".to_owned()), limit)
+    }
+
+    fn start_on(thread: Builder, limit: Duration) -> Self {
         let (stopping, stopped) = sync_channel(0);
         let watch = move || {
             let began = TokioClock.now();
@@ -34,9 +39,7 @@ impl StopWatchdog {
             exit_if_blocked(&RunningCode::all(), left);
         };
 
-        if let Err(error) =
-            std::thread::Builder::new().name("stop-watchdog".to_owned()).spawn(watch)
-        {
+        if let Err(error) = thread.spawn(watch) {
             tracing::warn!(%error, "blocked code may keep the process running: the system starts no thread");
         }
         Self { _stopping: stopping }

@@ -39,17 +39,14 @@ enum AwaitedExit {
 }
 
 impl StopReasonMonitor {
-    /// # Errors
-    ///
-    /// If the runtime is shutting down.
-    pub(crate) async fn start() -> Result<Self, ExitReason> {
+    pub(crate) async fn start() -> Self {
         let pending = Arc::new(Mutex::new(Some(BTreeMap::new())));
         let state = StopReasonMonitorState(Arc::clone(&pending));
         let (actor, task) = Actor::spawn(None, StopReasonMonitorActor, state)
             .await
-            .map_err(|error| ExitReason::from_error(&error))?;
+            .expect("the monitor has no name that could be taken, and its start cannot fail");
         drop(task);
-        Ok(Self { cell: actor.get_cell(), pending })
+        Self { cell: actor.get_cell(), pending }
     }
 
     /// Waits for the text of an actor that has begun to stop.
@@ -173,7 +170,7 @@ mod tests {
     async fn monitor_keeps_no_ended_actor_and_presumes_shutdown_after_its_own_end() {
         let record = Supervisor::new("any").unwrap().split().0.launcher.record();
         let guard = ExitGuard::new(Path::root(), 1, record, None, Box::new(|_, _| {}), None);
-        let monitor = StopReasonMonitor::start().await.unwrap();
+        let monitor = StopReasonMonitor::start().await;
         let actor = idle().await;
         actor.stop_and_wait(None, None).await.unwrap();
         monitor.watch_linked(actor.clone(), &guard.end);

@@ -24,7 +24,8 @@ mod exports {
         pub(crate) use ::ractor::*;
 
         pub(crate) mod async_trait {}
-        pub(crate) const fn serialization() {}
+        #[expect(non_upper_case_globals, reason = "the name is that of ractor's module")]
+        pub(crate) const serialization: () = ();
     }
 
     mod fallback {

@@ -67,3 +67,20 @@ impl Drop for SimulationThread {
         IS_SIMULATED.set(self.was_simulated);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::sync_channel;
+
+    use super::{SimulationThread, spawn_job};
+
+    #[tokio::test]
+    async fn simulation_continues_beside_job_that_waits_for_task() {
+        let _simulated = SimulationThread::enter();
+        let (sender, receiver) = sync_channel(1);
+        let job = spawn_job(move || receiver.recv());
+
+        tokio::spawn(async move { sender.send(7) }).await.unwrap().unwrap();
+        assert_eq!(job.await.unwrap(), Ok(7));
+    }
+}

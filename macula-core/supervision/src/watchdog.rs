@@ -64,3 +64,42 @@ fn exit_if_blocked(running: &[RunningCode], left: Duration) {
         std::process::exit(1);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::thread::Builder;
+    use std::time::Duration;
+
+    use futures_util::FutureExt as _;
+    use test_needs::needs;
+
+    use crate::blocking::{RunningCode, named_job};
+    use crate::test_log::TestLog;
+
+    use super::{StopWatchdog, exit_if_blocked};
+
+    #[needs(linux)]
+    #[test]
+    fn watchdog_warns_if_system_starts_no_thread() {
+        let log = TestLog::install();
+        // No address space has room for this stack.
+        let thread = Builder::new().stack_size(usize::MAX / 4 * 3);
+        drop(StopWatchdog::start_on(thread, Duration::ZERO));
+
+        let text = log.take();
+        assert!(text.contains("the system starts no thread"), "{text}");
+    }
+
+    #[test]
+    fn watchdog_lets_process_run_if_code_has_returned_in_time() {
+        let log = TestLog::install();
+        let job = named_job("returns in time".into(), async { RunningCode::all() });
+        let mut running = job.now_or_never().unwrap();
+        // Other tests run code in this process too.
+        running.retain(|code| code.name() == "returns in time");
+        assert_eq!(running.len(), 1);
+
+        exit_if_blocked(&running, Duration::ZERO);
+        assert_eq!(log.take(), "");
+    }
+}

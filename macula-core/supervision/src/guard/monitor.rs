@@ -158,6 +158,10 @@ impl PlainActor for StopReasonMonitorActor {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use ractor::{Actor, ActorProcessingErr, ActorRef, ActorStatus};
+
     use crate::guard::ExitGuard;
     use crate::guard::tests::{idle, stop_context};
     use crate::path::Path;
@@ -165,6 +169,47 @@ mod tests {
     use crate::{ExitReason, Supervisor};
 
     use super::StopReasonMonitor;
+
+    /// Actor that fails at its first message.
+    struct Failing;
+
+    impl Actor for Failing {
+        type Msg = ();
+        type State = ();
+        type Arguments = ();
+
+        async fn pre_start(&self, _: ActorRef<()>, (): ()) -> Result<(), ActorProcessingErr> {
+            Ok(())
+        }
+
+        async fn handle(
+            &self,
+            _: ActorRef<()>,
+            (): (),
+            (): &mut (),
+        ) -> Result<(), ActorProcessingErr> {
+            Err("no disk".into())
+        }
+    }
+
+    #[tokio::test]
+    async fn monitor_forgets_nested_actor_that_fails_after_end_of_its_owner() {
+        let record = Supervisor::new("any").unwrap().split().0.launcher.record();
+        let guard = ExitGuard::new(Path::root(), 1, record, None, Box::new(|_, _| {}), None);
+        let monitor = StopReasonMonitor::start().await;
+        let (nested, _task) = Actor::spawn(None, Failing, ()).await.unwrap();
+        monitor.watch_linked(nested.get_cell(), &guard.end);
+        let awaited = || monitor.pending.lock().as_ref().unwrap().len();
+        assert_eq!(awaited(), 1);
+
+        let owner = Arc::downgrade(&guard.end);
+        drop(guard);
+        assert_eq!(owner.strong_count(), 0, "the monitor keeps the exit of the owner");
+
+        nested.cast(()).unwrap();
+        yield_until(|| awaited() == 0).await;
+        assert_eq!(monitor.cell.get_status(), ActorStatus::Running);
+    }
 
     #[tokio::test]
     async fn monitor_keeps_no_ended_actor_and_presumes_shutdown_after_its_own_end() {

@@ -5,8 +5,10 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use crate::Supervisor;
 use crate::exit::ExitReason;
 use crate::path::Path;
+use crate::proto::KILL_GRACE;
+use crate::test_log::TestLog;
 
-use super::links::LinkedActors;
+use super::links::{LinkedActors, wait_for_end};
 use super::{ExitGuard, LinkedExit, StopContext};
 
 struct Idle;
@@ -70,4 +72,29 @@ fn incarnation_without_actor_ends_as_cancelled_after_any_stop() {
 
     drop(guard);
     assert_eq!(exit.try_recv(), Ok((ExitReason::Cancelled, false)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn kill_by_number_ends_only_actor_with_guard() {
+    let actor = idle().await;
+    ExitGuard::kill(actor.get_id().pid());
+    assert!(actor.wait(Some(KILL_GRACE)).await.is_err(), "an actor without a guard was killed");
+
+    let record = Supervisor::new("any").unwrap().split().0.launcher.record();
+    let guard = ExitGuard::new(Path::root(), 1, record, None, Box::new(|_, _| {}), None);
+    guard.watch(actor.clone());
+    ExitGuard::kill(actor.get_id().pid());
+    actor.wait(Some(KILL_GRACE)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn linked_actor_that_outlives_its_owner_is_logged_and_killed() {
+    let log = TestLog::install();
+    let linked = idle().await;
+    wait_for_end(&Path::root(), vec![linked.clone()]).await;
+
+    let text = log.take();
+    assert!(text.contains("killing a linked actor that outlives its owner"), "{text}");
+    assert!(text.contains(&format!("{linked:?}")), "{text}");
+    linked.wait(Some(KILL_GRACE)).await.unwrap();
 }

@@ -89,6 +89,16 @@ fn failed_child_joins_waiting_group_that_includes_it() {
 }
 
 #[test]
+fn requested_restart_joins_waiting_group_after_change_of_strategy() {
+    let mut tree = waiting(OneForOne);
+    assert_eq!(tree.request(Request::RestartRunning("c".into())), "stop c");
+    tree.reconfigure(RestForOne, Vec::new());
+    assert_eq!(tree.stopped("c"), "done");
+    assert_eq!(tree.expire(SECOND), "start b");
+    assert_eq!(tree.started("b"), "start c");
+}
+
+#[test]
 fn failed_child_outside_of_waiting_group_restarts_at_once() {
     assert_eq!(waiting(OneForOne).crashed("c"), "start c");
     let mut tree = waiting(RestForOne);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::stepper::{DELAYED, SECOND, Stepper, TRANSIENT, WORKER, flags};
+use super::stepper::{DELAYED, SECOND, Stepper, TRANSIENT, WORKER, flags, spec};
 use crate::exit::ExitReason;
 use crate::policy::Strategy::OneForOne;
 use crate::policy::{AutoShutdown, ChildPolicy, Shutdown, SupervisorFlags};
@@ -36,6 +36,15 @@ fn liveness_probe_kills_child_only_if_one_handler_runs_for_whole_bound() {
 fn timeout_fires_all_timers_that_are_due() {
     let mut tree = Stepper::running(flags(OneForOne), &[PROBED, PROBED]);
     assert_eq!(tree.expire(SECOND), "probe a, probe b");
+}
+
+#[test]
+fn slow_start_continues_after_removal_of_its_bound() {
+    let mut tree = Stepper::running(flags(OneForOne), &[PROBED]);
+    assert_eq!(tree.crashed("a"), "start a");
+    tree.reconfigure(OneForOne, vec![spec("a", WORKER)]);
+    assert_eq!(tree.expire(BOUND), "");
+    assert_eq!(tree.child("a").unwrap().state, ChildState::Starting);
 }
 
 fn with_hung_start() -> Stepper {

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument as _;
 
 use crate::child::{ChildSpec, Launcher, RunningChild, StartRequest, StartResult};
-use crate::clock::{TokioClock, format_duration};
+use crate::clock::{Clock as _, TokioClock, format_duration};
 use crate::context::SharedTreeContext;
 use crate::driver::{Effects, InputQueue, MachineActor};
 use crate::event::{CrashReport, Offender, TreeEventKind};
@@ -19,8 +19,8 @@ use crate::guard::{ExitGuard, ExitListener};
 use crate::path::{ChildId, Path};
 use crate::policy::ChildPolicy;
 use crate::proto::{
-    AdminReply, AdminRequestId, ChildFate, ChildInfo, ChildKey, Input, LifecycleChange, Output,
-    ReportContext, START_SLOW, StopKind, Target,
+    AdminReply, AdminRequestId, ChildFate, ChildInfo, ChildKey, FailureRow, Input, LifecycleChange,
+    Output, ReportContext, START_SLOW, StopKind, Target,
 };
 use crate::record::{Availability, ChildRecord};
 
@@ -70,12 +70,20 @@ impl SupervisorEffects {
         launcher: Launcher,
     ) {
         let record = launcher.record();
-        if record.status().presence == Availability::Up {
+        let status = record.status();
+        if status.presence == Availability::Up {
             // The record belongs to the running child, so the other one gets no entry.
             let message = "a child with this spec already runs: create one spec for each child";
             let reason = ExitReason::error(message);
             inputs.push_unbounded(Input::StartFailed { key, incarnation, reason });
             return;
+        }
+
+        // A start ends the back-off, so the next incarnation of this supervisor must not resume it.
+        // The state machine reports that before the start, when a new child has no entry yet.
+        if let Some(failures) = status.failures {
+            let retry_at = failures.retry_at.min(TokioClock.now());
+            record.store_failures(FailureRow { retry_at, ..failures });
         }
 
         let (cancel, cancelled) = oneshot::channel();

@@ -9,11 +9,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::proto::LifecycleChange;
 use crate::{
-    AdminError, ChildSpec, ChildSpecInternals as _, ExitReason, Init, StartError, Strategy,
-    Supervisor, SupervisorInternals as _, TreeEnvironment, TreeEventKind, TreeOptions,
+    AdminError, Backoff, ChildSpec, ChildSpecInternals as _, ExitReason, Init, StartError,
+    Strategy, Supervisor, SupervisorInternals as _, TreeEnvironment, TreeEventKind, TreeOptions,
 };
 
-use super::{counter, start};
+use super::{Msg, counter, start};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -90,4 +90,22 @@ async fn observer_receives_events_until_end_of_tree() {
     assert_eq!(events.try_recv(), Err(TryRecvError::Closed));
     drop(root);
     assert_eq!(observer.events().try_recv(), Err(TryRecvError::Closed));
+}
+
+#[tokio::test(start_paused = true)]
+async fn child_that_is_listed_again_does_not_resume_backoff_after_restart_of_supervisor() {
+    let (spec, inner) = Supervisor::dynamic("inner", 8).unwrap().restart_dynamic_children().split();
+    let root = start(spec).await;
+    let hour = SECOND * 3600;
+    let backoff = Backoff { jitter: 0.0, ..Backoff::exponential(hour, hour) };
+    let (spec, child) = counter().backoff(backoff).split();
+    inner.start_child(spec.clone()).await.unwrap();
+    child.cast(Msg::Panic).unwrap();
+    child.wait_exit(1).await;
+
+    inner.terminate_child("counter").await.unwrap();
+    inner.start_child(spec).await.unwrap();
+    root.handle().restart_running("inner").await.unwrap();
+    assert_eq!(timeout(SECOND * 60, child.wait_restarted(2)).await, Ok(Some(3)));
+    root.stop().await;
 }

@@ -48,7 +48,7 @@ pub(crate) use activity::WorkerActivity;
 pub(crate) use actor::{ActorFailure, record_failure};
 pub(crate) use handle::with_deadline;
 pub use handle::{ActorCallError, Handle, HandleInternals, WorkerHandle, WorkerLifecycle};
-pub(crate) use own_stop::{report_last_incarnation, report_stopping};
+pub(crate) use own_stop::supervisor_of;
 pub(crate) use owned::OwnedWork;
 pub(crate) use task::{JobLiveness, work_of};
 pub use task::{RunTask, TaskWorker};

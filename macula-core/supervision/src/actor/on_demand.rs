@@ -214,6 +214,21 @@ struct KeyStarter<A: TypedActor> {
     record: Weak<ActorRecord<A::Message>>,
 }
 
+impl<A: TypedActor> KeyStarter<A> {
+    /// Gives the record its position, and returns the runtime for its start, or else the availability of the supervisor.
+    fn prepare_start(
+        &self,
+        record: &ActorRecord<A::Message>,
+    ) -> Result<tokio::runtime::Handle, Availability> {
+        let runtime = self.actors.supervisor.starting_runtime()?;
+
+        // Dead letters are reported at the position, also if the supervisor refuses the start.
+        let (path, tree) = self.actors.supervisor.position().ok_or(Availability::Down)?;
+        record.position.set(&path.join(&self.id), &tree);
+        Ok(runtime)
+    }
+}
+
 impl<A: TypedActor> DemandStarter for KeyStarter<A> {
     fn check(&self) -> Result<(), Availability> {
         self.actors.supervisor.starting_runtime().map(drop)
@@ -225,18 +240,14 @@ impl<A: TypedActor> DemandStarter for KeyStarter<A> {
 
     fn start(&self) {
         let Some(record) = self.record.upgrade() else { return };
-        let supervisor = self.actors.supervisor.clone();
-        let runtime = match supervisor.starting_runtime() {
+        let runtime = match self.prepare_start(&record) {
             Ok(runtime) => runtime,
             Err(availability) => {
                 return record.fail_start(ActorCallError::Unavailable(availability));
             }
         };
 
-        // Dead letters are reported at the position, also if the supervisor refuses the start.
-        if let Some((path, tree)) = supervisor.position() {
-            record.position.set(&path.join(&self.id), &tree);
-        }
+        let supervisor = self.actors.supervisor.clone();
         let spec = self.worker.parts.spec(self.worker.settings.clone(), Arc::clone(&record));
         runtime.spawn(async move {
             record.fail_start(match supervisor.start_child(spec).await {

@@ -20,9 +20,7 @@ use crate::proto::{ChildFate, FailureRow, StopKind, StopPlan};
 use crate::record::{
     Availability, ChildRecord, ChildStatus, LastExit, NameSlot, WorkerLoad, release_name, wait_for,
 };
-use crate::worker::{
-    ActorCallError, WorkerActivity, WorkerLifecycle, report_last_incarnation, report_stopping,
-};
+use crate::worker::{ActorCallError, WorkerActivity, WorkerLifecycle, supervisor_of};
 
 use super::mailbox::{ActorMailbox, Envelopes, MailboxStep, MessageAdmission, count_dead_letters};
 use super::message::{ActorEnvelope, ActorMessage, EnvelopeOrigin, SenderSpan};
@@ -153,12 +151,11 @@ impl<M: ActorMessage> ActorRecord<M> {
                 self.push(state, ActorEnvelope { origin: EnvelopeOrigin::Own, steps, ..envelope });
             }
             MessageAdmission::Displace => {
-                let oldest = state.mailbox.remove_oldest();
+                let oldest =
+                    state.mailbox.remove_oldest().expect("only a full queue displaces a message");
                 let error = ActorCallError::Full { capacity: state.mailbox.config.capacity };
                 self.push(state, envelope);
-                if let Some(oldest) = oldest {
-                    self.discard(oldest.message, error);
-                }
+                self.discard(oldest.message, error);
             }
             MessageAdmission::Stash => state.mailbox.push_for_next(envelope),
             MessageAdmission::Start => {
@@ -191,9 +188,7 @@ impl<M: ActorMessage> ActorRecord<M> {
     }
 
     fn request_start(&self) {
-        if let Some(starter) = &self.starter {
-            starter.start();
-        }
+        self.starter.as_ref().expect("only an actor on demand needs a start").start();
     }
 
     /// Waits until a message has left a full mailbox, or the actor has started or stopped.
@@ -295,10 +290,11 @@ impl<M: ActorMessage> ActorRecord<M> {
         drop(state);
 
         // The supervisor knows the time limit, and whether it restarts the actor.
+        let Some((supervisor, id)) = supervisor_of(&self.position) else { return };
         if is_on_demand {
-            report_last_incarnation(&self.position, incarnation);
+            supervisor.note_last_incarnation(&id, incarnation);
         }
-        let Some(plan) = report_stopping(&self.position, incarnation) else { return };
+        let Some(plan) = supervisor.note_stopping(&id, incarnation) else { return };
         let kind = if is_on_demand { StopKind::Graceful } else { plan.kind };
         self.begin_stop(StopPlan { kind, ..plan }, None);
     }

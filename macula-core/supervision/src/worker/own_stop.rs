@@ -2,10 +2,11 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 
 use crate::context::TreePosition;
 use crate::path::ChildId;
-use crate::proto::StopPlan;
+use crate::supervisor::SupervisorRecord;
 
 /// Runs the last code of an incarnation, and tells the supervisor when that code first waits.
 ///
@@ -28,18 +29,15 @@ pub(super) async fn within_stop_limit<F: Future>(
     .await
 }
 
-/// Tells the supervisor that an incarnation has begun to stop. Returns how it stops.
-pub(crate) fn report_stopping(position: &TreePosition, incarnation: u64) -> Option<StopPlan> {
+/// Returns the supervisor of a child, and the child's id there, while the tree has that supervisor.
+pub(crate) fn supervisor_of(position: &TreePosition) -> Option<(Arc<SupervisorRecord>, ChildId)> {
     let (path, tree) = position.with_tree()?;
     let supervisor = tree.supervisor(&path.parent()?)?;
-    supervisor.note_stopping(&ChildId::unchecked(path.name()), incarnation)
+    Some((supervisor, ChildId::unchecked(path.name())))
 }
 
-/// Tells the supervisor not to restart an incarnation that stops itself, even if its stop fails.
-pub(crate) fn report_last_incarnation(position: &TreePosition, incarnation: u64) {
-    if let Some((path, tree)) = position.with_tree()
-        && let Some(supervisor) = path.parent().and_then(|parent| tree.supervisor(&parent))
-    {
-        supervisor.note_last_incarnation(&ChildId::unchecked(path.name()), incarnation);
-    }
+/// Tells the supervisor that an incarnation has begun to stop.
+fn report_stopping(position: &TreePosition, incarnation: u64) {
+    let Some((supervisor, id)) = supervisor_of(position) else { return };
+    supervisor.note_stopping(&id, incarnation);
 }

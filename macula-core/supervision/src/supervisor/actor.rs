@@ -156,6 +156,17 @@ impl SupervisorEffects {
         child.stop(plan);
     }
 
+    fn kill(&self, key: ChildKey) {
+        let Some(child) = self.running(key) else { return };
+        child.kill(self.hang_of(key));
+    }
+
+    fn probe(&self, inputs: &InputQueue<Input<Launcher>>, key: ChildKey, incarnation: u64) {
+        let Some(child) = self.children.get(&key) else { return };
+        let liveness_count = child.record.liveness_count();
+        inputs.push_unbounded(Input::Pulse { key, incarnation, liveness_count });
+    }
+
     /// Returns the exit reason of a child that has exceeded its liveness bound.
     fn hang_of(&self, key: ChildKey) -> Option<ExitReason> {
         self.machine.0.lock().exceeded_bound(key).map(|bound| ExitReason::Hung { bound })
@@ -358,17 +369,8 @@ impl Effects<SharedMachine> for SupervisorEffects {
                 }
             }
             Output::Stop { key } => self.stop(key),
-            Output::Kill { key } => {
-                if let Some(child) = self.running(key) {
-                    child.kill(self.hang_of(key));
-                }
-            }
-            Output::Probe { key, incarnation } => {
-                if let Some(child) = self.children.get(&key) {
-                    let liveness_count = child.record.liveness_count();
-                    inputs.push_unbounded(Input::Pulse { key, incarnation, liveness_count });
-                }
-            }
+            Output::Kill { key } => self.kill(key),
+            Output::Probe { key, incarnation } => self.probe(inputs, key, incarnation),
             Output::Settle { key, fate: next } => self.set_next_state(key, next),
             Output::Reply { ticket, reply } => self.reply(ticket, reply),
             Output::Report { context, reason, child } => self.report(context, reason, &child),

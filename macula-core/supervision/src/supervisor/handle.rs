@@ -406,9 +406,7 @@ impl SupervisorHandle {
         // The tasks are read first, so that none is missed which starts its child meanwhile.
         let reservations = Arc::clone(&self.running()?.reservations);
         let mut tasks = reservations.list();
-        let AdminReply::Children(mut children) = self.request(Request::Which).await? else {
-            return Err(AdminError::Unavailable);
-        };
+        let mut children = self.request(Request::Which).await.and_then(listed_children)?;
 
         if !tasks.is_empty() {
             let listed: BTreeSet<_> = children.iter().map(|child| &child.id).collect();
@@ -429,10 +427,7 @@ impl SupervisorHandle {
             return Ok(self.running()?.reservations.info(&task));
         }
 
-        match self.request(Request::WhichOne(target)).await? {
-            AdminReply::Child(child) => Ok(*child),
-            _ => Err(AdminError::Unavailable),
-        }
+        self.request(Request::WhichOne(target)).await.and_then(listed_child)
     }
 
     /// OTP's `count_children`.
@@ -441,9 +436,7 @@ impl SupervisorHandle {
     ///
     /// [`AdminError`] if the supervisor is not running.
     pub async fn count_children(&self) -> Result<ChildCounts, AdminError> {
-        let AdminReply::Counts(mut counts) = self.request(Request::Count).await? else {
-            return Err(AdminError::Unavailable);
-        };
+        let mut counts = self.request(Request::Count).await.and_then(child_counts)?;
 
         let tasks = self.running()?.reservations.list().len();
         counts.specs += tasks;
@@ -465,5 +458,26 @@ fn started_child(reply: AdminReply) -> StartedChild {
     match reply {
         AdminReply::Started { key, id, info } => StartedChild::Running { key, id, info },
         _ => StartedChild::Ignored,
+    }
+}
+
+fn listed_children(reply: AdminReply) -> Result<Vec<ChildInfo>, AdminError> {
+    match reply {
+        AdminReply::Children(children) => Ok(children),
+        _ => Err(AdminError::Unavailable),
+    }
+}
+
+fn listed_child(reply: AdminReply) -> Result<ChildInfo, AdminError> {
+    match reply {
+        AdminReply::Child(child) => Ok(*child),
+        _ => Err(AdminError::Unavailable),
+    }
+}
+
+fn child_counts(reply: AdminReply) -> Result<ChildCounts, AdminError> {
+    match reply {
+        AdminReply::Counts(counts) => Ok(counts),
+        _ => Err(AdminError::Unavailable),
     }
 }

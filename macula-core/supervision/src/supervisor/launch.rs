@@ -267,9 +267,8 @@ impl StartChild for SupervisorLaunch {
         let parts = MachineParts::new(machine, effects, TokioClock, inputs.clone());
 
         Box::pin(async move {
-            let (actor, task) = Actor::spawn(None, SupervisorActor::default(), parts)
-                .await
-                .map_err(|error| ExitReason::from_error(&error))?;
+            let spawned = Actor::spawn(None, SupervisorActor::default(), parts).await;
+            let (actor, task) = spawned.map_err(|error| ExitReason::from_error(&error))?;
             drop(task);
             let cell = actor.get_cell();
             guard.watch(cell.clone());

@@ -41,6 +41,7 @@ static NEXT_KEY: AtomicU64 = AtomicU64::new(3 << 62);
 pub struct PathReservation {
     task: Arc<ReservedTask>,
     reservations: Arc<PathReservations>,
+    tree: Arc<dyn TreeOfTasks>,
     /// Keeps the supervisor from ending.
     _supervisor: Arc<ExitGuard>,
 }
@@ -150,7 +151,7 @@ impl Drop for PathReservation {
         // The supervisor reports the end of a real child. The event precedes that of the next task with this id.
         if self.task.end.set(ReservedTaskEnd::Dropped).is_ok() {
             let stopped = LifecycleChange::Stopped { reason: ExitReason::Shutdown };
-            self.reservations.publish(&self.task, stopped);
+            self.tree.publish_task_event(self.task.path.clone(), stopped);
         }
 
         let mut table = self.reservations.table.lock();
@@ -174,16 +175,17 @@ impl PathReservations {
             return Err(AdminError::ShuttingDown);
         }
         let supervisor = self.supervisor.upgrade().ok_or(AdminError::Unavailable)?;
+        let tree = self.tree.upgrade().ok_or(AdminError::Unavailable)?;
 
         let task = Arc::new(ReservedTask::new(supervisor.end.path(), id));
         self.table.lock().insert(&task)?;
-        self.publish(&task, LifecycleChange::Started);
+        tree.publish_task_event(task.path.clone(), LifecycleChange::Started);
 
         // Only the supervisor can watch a liveness bound, because the task may block its thread.
         if self.policy(&task).liveness.is_some() {
             task.child_requested.set(()).ok();
         }
-        Ok(PathReservation { task, reservations: Arc::clone(self), _supervisor: supervisor })
+        Ok(PathReservation { task, reservations: Arc::clone(self), tree, _supervisor: supervisor })
     }
 
     /// Returns the task that a request names, also if that task has its child.
@@ -223,12 +225,6 @@ impl PathReservations {
 
     fn policy(&self, task: &ReservedTask) -> ChildPolicy {
         self.tree.upgrade().map_or(TASK_POLICY, |tree| tree.task_policy(&task.path))
-    }
-
-    fn publish(&self, task: &ReservedTask, change: LifecycleChange) {
-        if let Some(tree) = self.tree.upgrade() {
-            tree.publish_task_event(task.path.clone(), change);
-        }
     }
 }
 

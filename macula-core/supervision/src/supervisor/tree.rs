@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::StreamExt as _;
+use futures_util::future::{BoxFuture, join};
+use futures_util::stream::{BoxStream, unfold};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
@@ -138,25 +140,33 @@ impl RunningTree {
     pub fn run_until_signal(&self) -> impl Future<Output = Result<(), TreeRunError>> + Send {
         let signals = StopSignals::new();
         async move {
-            let mut signals = signals.map_err(TreeRunError::Signals)?;
-            let ended = tokio::select! {
-                reason = self.wait() => Ok(reason),
-                () = signals.next() => self.stop_unless_signalled(signals).await,
-            };
+            let signals = signal_stream(signals.map_err(TreeRunError::Signals)?);
+            self.run_until(signals, start_watchdog).await
+        }
+    }
 
-            drop(StopWatchdog::start(BLOCKED_EXIT_DELAY));
-            match ended? {
-                ExitReason::Normal | ExitReason::Shutdown | ExitReason::ShutdownWith { .. } => {
-                    Ok(())
-                }
-                failure => Err(TreeRunError::Ended(failure)),
-            }
+    /// Runs the tree until a signal. Calls `watch_threads` whenever code that still blocks a thread would keep the process running.
+    async fn run_until(
+        &self,
+        mut signals: BoxStream<'static, ()>,
+        watch_threads: impl Fn(),
+    ) -> Result<(), TreeRunError> {
+        let ended = tokio::select! {
+            reason = self.wait() => Ok(reason),
+            _ = signals.next() => self.stop_unless_signalled(signals, &watch_threads).await,
+        };
+
+        watch_threads();
+        match ended? {
+            ExitReason::Normal | ExitReason::Shutdown | ExitReason::ShutdownWith { .. } => Ok(()),
+            failure => Err(TreeRunError::Ended(failure)),
         }
     }
 
     async fn stop_unless_signalled(
         &self,
-        mut signals: StopSignals,
+        mut signals: BoxStream<'static, ()>,
+        watch_threads: &impl Fn(),
     ) -> Result<ExitReason, TreeRunError> {
         let first = TokioClock.now();
         // Completes at the first signal that is no repetition of the first one.
@@ -166,22 +176,11 @@ impl RunningTree {
             }
         };
 
-        // A child that outlives its kill keeps the tree from ending.
-        let mut events = self.events();
-        let stuck = async {
-            loop {
-                match events.recv().await {
-                    Ok(event) => watch_if_stuck(&event),
-                    Err(RecvError::Lagged(_)) => {}
-                    Err(RecvError::Closed) => break,
-                }
-            }
-            std::future::pending().await
-        };
+        // A child that outlives its kill keeps the tree from ending. The events end with the tree.
+        let stuck = for_each_stuck_child(self.events(), watch_threads);
 
         tokio::select! {
-            reason = self.stop() => Ok(reason),
-            never = stuck => never,
+            (reason, ()) = join(self.stop(), stuck) => Ok(reason),
             () = second => {
                 self.kill();
                 Err(TreeRunError::Aborted)
@@ -259,9 +258,26 @@ impl RunningTreeInternals for RunningTree {
     }
 }
 
-fn watch_if_stuck(event: &Event) {
-    if event.what == TreeEventKind::Life(LifecycleChange::Stuck) {
-        drop(StopWatchdog::start(BLOCKED_EXIT_DELAY));
+/// Returns an endless stream with one item for each signal.
+fn signal_stream(signals: StopSignals) -> BoxStream<'static, ()> {
+    Box::pin(unfold(signals, |mut signals: StopSignals| async move {
+        signals.next().await;
+        Some(((), signals))
+    }))
+}
+
+fn start_watchdog() {
+    drop(StopWatchdog::start(BLOCKED_EXIT_DELAY));
+}
+
+/// Calls a function for each child that is reported as stuck, until the events end.
+async fn for_each_stuck_child(mut events: broadcast::Receiver<Event>, function: &impl Fn()) {
+    loop {
+        match events.recv().await {
+            Ok(Event { what: TreeEventKind::Life(LifecycleChange::Stuck), .. }) => function(),
+            Ok(_) | Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return,
+        }
     }
 }
 

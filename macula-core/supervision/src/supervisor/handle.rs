@@ -481,3 +481,6 @@ fn child_counts(reply: AdminReply) -> Result<ChildCounts, AdminError> {
         _ => Err(AdminError::Unavailable),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -518,3 +518,6 @@ fn policy_at(tree: &SharedTreeContext, path: &Path) -> Option<Vec<PolicyValue>> 
     };
     Some([own, flags.unwrap_or_default(), inherited].concat())
 }
+
+#[cfg(test)]
+mod tests;

@@ -8,6 +8,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::time::{advance, sleep};
 
 use crate::proto::START_SLOW;
+use crate::test_log::TestLog;
 use crate::{
     ActorRefExt as _, AdminError, ChildState, ExitReason, Shutdown, Supervisor, SupervisorHandle,
     TreeOptions, Worker, with_state,
@@ -160,4 +161,14 @@ async fn slow_start_has_its_time_in_snapshot() {
         let child = &root.snapshot().await.children[0];
         assert_eq!((child.state, child.up_ms), (ChildState::Starting, shown));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_start_is_logged_once_with_its_time() {
+    let log = TestLog::install();
+    let _root = start(Worker::new("importer", || (Busy([25, 0, 0]), ())).unwrap()).await;
+
+    let text = log.take();
+    assert_eq!(text.matches("the start of a child has not ended").count(), 1, "{text}");
+    assert!(text.contains("importer") && text.contains("10s"), "{text}");
 }

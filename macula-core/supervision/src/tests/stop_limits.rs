@@ -10,6 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::{start, yield_until};
 use crate::clock::{Clock as _, TokioClock};
 use crate::proto::ChildState;
+use crate::test_log::TestLog;
 use crate::{
     Availability, ExitReason, Restart, Shutdown, Supervisor, SupervisorInternals as _, Worker,
 };
@@ -92,6 +93,17 @@ async fn slow_children_all_finish_and_delay_stop_by_order_and_short_turns_at_mos
         assert_eq!((TokioClock.now() - began).as_secs(), seconds);
         assert_eq!(log.lock().len(), 20);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ordered_stop_warns_once_when_it_gives_up_the_order() {
+    let log = TestLog::install();
+    let workers = (0..20).map(|number| stopper(number, SECOND * 4, &StopLog::default()));
+    start(workers.fold(dynamic().stop_in_order(SECOND * 10), Supervisor::child)).await.stop().await;
+
+    let text = log.take();
+    assert_eq!(text.matches("stopping the remaining children together").count(), 1, "{text}");
+    assert!(text.contains("many"), "{text}");
 }
 
 #[tokio::test(start_paused = true)]

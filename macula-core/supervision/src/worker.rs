@@ -482,3 +482,6 @@ impl<A: Actor> StartChild for WorkerLaunch<A> {
         self.intensity
     }
 }
+
+#[cfg(test)]
+mod tests;

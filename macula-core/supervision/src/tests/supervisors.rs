@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use ractor::ActorStatus;
 use tokio::runtime::Builder;
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::time::{sleep, timeout};
@@ -13,7 +14,7 @@ use crate::{
     Strategy, Supervisor, SupervisorInternals as _, TreeEnvironment, TreeEventKind, TreeOptions,
 };
 
-use super::{Msg, counter, start};
+use super::{Msg, counter, start, yield_until};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -108,4 +109,17 @@ async fn child_that_is_listed_again_does_not_resume_backoff_after_restart_of_sup
     root.handle().restart_running("inner").await.unwrap();
     assert_eq!(timeout(SECOND * 60, child.wait_restarted(2)).await, Ok(Some(3)));
     root.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_start_of_tree_ends_stable_reference_of_worker_that_never_ran() {
+    let (spec, handle) = counter().split();
+    let reference = handle.stable_ref();
+    yield_until(|| reference.get_status() == ActorStatus::Running).await;
+
+    let broken = Supervisor::new("broken").unwrap().init(|_| Err(ExitReason::Killed));
+    let root = Supervisor::new("top").unwrap().child(broken).child(spec);
+    root.start(TreeOptions::default()).await.unwrap_err();
+    assert!(reference.wait(Some(SECOND)).await.is_ok(), "the reference still runs");
+    assert_eq!(handle.path(), None);
 }

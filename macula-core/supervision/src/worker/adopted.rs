@@ -245,7 +245,17 @@ impl PlainActor for DrainMonitor {
 
 #[cfg(test)]
 mod tests {
-    use super::{AdoptedActor, PhantomData};
+    use super::{AdoptedActor, DrainMonitor, Duration, OwnedActor, PhantomData, oneshot};
+
+    #[tokio::test(start_paused = true)]
+    async fn owned_actor_is_killed_by_drop_outside_of_runtime() {
+        let (sender, _failure) = oneshot::channel();
+        let (actor, _task) = ractor::Actor::spawn(None, DrainMonitor, sender).await.unwrap();
+        let owned = OwnedActor { actor: actor.clone(), guard: None };
+
+        std::thread::spawn(move || drop(owned)).join().unwrap();
+        assert!(actor.wait(Some(Duration::from_secs(1))).await.is_ok(), "the actor still runs");
+    }
 
     #[test]
     fn debug_of_adopted_actor_needs_no_debug_of_message() {

@@ -205,7 +205,33 @@ impl ThreadLocalActor for RunOnThread {
 
 #[cfg(test)]
 mod tests {
-    use super::{PhantomData, RunOnThread, ThreadLocalActorSpawner, ThreadLocalWorker};
+    use ractor::thread_local::ThreadLocalActor as _;
+
+    use super::{
+        ActorCallback, Arc, CallbackRequest, MakeLocalActor, PhantomData, RunOnThread, Span,
+        ThreadLocalActorSpawner, ThreadLocalWorker, mpsc, run_callbacks,
+    };
+
+    fn nothing() -> Box<dyn FnOnce() + Send> {
+        Box::new(|| {})
+    }
+
+    #[tokio::test]
+    async fn callbacks_end_without_error_after_last_request() {
+        let spawner = ThreadLocalActorSpawner::new();
+        let (myself, _task) = RunOnThread::spawn(None, nothing(), spawner.clone()).await.unwrap();
+        let make: MakeLocalActor<RunOnThread> = Arc::new(|| (RunOnThread, nothing()));
+
+        let (sender, requests) = mpsc::channel(1);
+        let request = CallbackRequest { callback: ActorCallback::PostStop, span: Span::none() };
+        assert!(sender.try_send(request).is_ok());
+        drop(sender);
+
+        let (results, received) = mpsc::channel(2);
+        run_callbacks::<RunOnThread>(myself, make, requests, &results).await.unwrap();
+        assert_eq!(received.len(), 2, "the start and the stop each have one result");
+        drop(spawner);
+    }
 
     #[tokio::test]
     async fn debug_of_thread_local_worker_needs_no_debug_of_actor() {

@@ -311,3 +311,13 @@ fn table_of_requests_omits_method_whose_cfg_does_not_hold() {
     Partial::__list_requests(&mut names);
     assert_eq!(names.0, ["Present"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_capacity_ends_at_once_unless_mailbox_is_full() {
+    let setup = Setup::with(|worker| worker.mailbox(Mailbox::default().capacity(1))).await;
+    setup.occupy(SECOND).await;
+    assert_eq!(setup.journal.0.wait_capacity(false).now_or_never(), Some(()));
+
+    setup.journal.note(1).cast().unwrap();
+    assert_eq!(setup.journal.0.wait_capacity(false).now_or_never(), None);
+}

@@ -328,19 +328,7 @@ impl TurnActions {
         period: Option<Duration>,
         message: EntityMessage,
     ) -> Result<(), Error> {
-        check_name("the name of a reminder", name)?;
-        message.check()?;
-        if period == Some(Duration::ZERO) {
-            return Err(Error::Invalid(format!("the period of the reminder {name:?} is zero")));
-        }
-
-        let reminder = ReminderEntry {
-            due_ms: millis(due),
-            period_ms: period.map(millis),
-            message,
-            set_ms: None,
-            shift_ms: None,
-        };
+        let reminder = new_reminder(name, due, period, message)?;
         self.reminders.push((name.to_owned(), Some(reminder)));
         Ok(())
     }
@@ -357,10 +345,9 @@ impl TurnActions {
         message: EntityMessage,
     ) -> Result<(), Error> {
         let now = TokioClock.since_epoch();
-        self.remind(name, now.saturating_add(delay), None, message)?;
-        if let Some((_, Some(reminder))) = self.reminders.last_mut() {
-            reminder.set_ms = Some(millis(now));
-        }
+        let mut reminder = new_reminder(name, now.saturating_add(delay), None, message)?;
+        reminder.set_ms = Some(millis(now));
+        self.reminders.push((name.to_owned(), Some(reminder)));
         Ok(())
     }
 
@@ -407,4 +394,26 @@ impl TurnActions {
     pub fn publish(&mut self, topic: &str, body: Bytes) {
         self.publications.push((topic.to_owned(), body));
     }
+}
+
+/// Validates a reminder for a fixed time.
+fn new_reminder(
+    name: &str,
+    due: Duration,
+    period: Option<Duration>,
+    message: EntityMessage,
+) -> Result<ReminderEntry, Error> {
+    check_name("the name of a reminder", name)?;
+    message.check()?;
+    if period == Some(Duration::ZERO) {
+        return Err(Error::Invalid(format!("the period of the reminder {name:?} is zero")));
+    }
+
+    Ok(ReminderEntry {
+        due_ms: millis(due),
+        period_ms: period.map(millis),
+        message,
+        set_ms: None,
+        shift_ms: None,
+    })
 }

@@ -21,6 +21,8 @@ pub(crate) struct BalancePlan {
 struct HostLoad {
     lease: LeaseId,
     shards: usize,
+    /// Number of the free shards that the host takes.
+    share: usize,
     is_leaving: bool,
     receives: bool,
 }
@@ -41,18 +43,15 @@ pub(crate) fn plan(
     let free: Vec<u8> = free_shards(table).collect();
 
     // Each host takes a slice of the free shards, so that the assignments of the others do not change its part.
-    let mut shares = vec![0; loads.len()];
     for _ in &free {
-        let Some((at, load)) = least_loaded(&mut loads) else { break };
+        let Some(load) = least_loaded(&mut loads) else { break };
         load.shards += 1;
-        if let Some(share) = shares.get_mut(at) {
-            *share += 1;
-        }
+        load.share += 1;
     }
 
     let mut rest = free.iter().copied();
-    for (load, share) in loads.iter().zip(shares) {
-        let slice: Vec<u8> = rest.by_ref().take(share).collect();
+    for load in &loads {
+        let slice: Vec<u8> = rest.by_ref().take(load.share).collect();
         if load.lease == own {
             plan.take = slice;
         }
@@ -61,7 +60,7 @@ pub(crate) fn plan(
     // Free shards count as moves in progress. Each further move goes from a host that leaves, or else from the most loaded
     // one, to the least loaded one.
     for _ in free.len()..moves_max {
-        let Some((_, receiver)) = least_loaded(&mut loads) else { break };
+        let Some(receiver) = least_loaded(&mut loads) else { break };
         let least = receiver.shards;
         let has_successor = !receiver.is_leaving;
         receiver.shards += 1;
@@ -91,6 +90,7 @@ fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
     let loads = hosts.iter().map(|host| HostLoad {
         lease: host.lease,
         shards: shards.get(&host.lease).copied().unwrap_or(0),
+        share: 0,
         is_leaving: host.offer.is_leaving,
         // If all hosts leave, they serve as long as they run.
         receives: target.is_none_or(|target| {
@@ -100,10 +100,6 @@ fn loads(table: &KindTable, is_deploying: bool) -> Vec<HostLoad> {
     loads.collect()
 }
 
-fn least_loaded(loads: &mut [HostLoad]) -> Option<(usize, &mut HostLoad)> {
-    loads
-        .iter_mut()
-        .enumerate()
-        .filter(|(_, load)| load.receives)
-        .min_by_key(|(_, load)| load.shards)
+fn least_loaded(loads: &mut [HostLoad]) -> Option<&mut HostLoad> {
+    loads.iter_mut().filter(|load| load.receives).min_by_key(|load| load.shards)
 }

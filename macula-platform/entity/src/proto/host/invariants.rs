@@ -124,25 +124,52 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
-    use crate::proto::host::Input;
+    use crate::draft::EntityDraft;
+    use crate::proto::host::awaited::Awaited;
+    use crate::proto::host::entity_commits::WaitingReply;
+    use crate::proto::host::entity_upkeep::UpkeepTarget;
+    use crate::proto::host::{CallResponder, Input};
+    use crate::rows::record::EntityRecord;
+    use crate::rows::record::inventory::ALL_ENTRIES;
 
-    /// Returns the violation that a host finds in the step that changes a loaded entity.
-    fn violation_after(change: fn(&mut ShardHost, &mut Activation)) -> Option<String> {
-        let now = TokioClock.now();
-        let address = EntityAddress::new("cart", "a").unwrap();
-        let violation = FirstViolation::default();
+    fn address() -> EntityAddress {
+        EntityAddress::new("cart", "a").unwrap()
+    }
+
+    /// Returns a host with one idle entity.
+    fn loaded_host(now: Instant, violation: &FirstViolation) -> ShardHost {
+        let address = address();
         let mut host = ShardHost::new(Config::default(), (now, Duration::ZERO), 1)
-            .checked(Some(Arc::clone(&violation)));
+            .checked(Some(Arc::clone(violation)));
         host.shards.open(address.shard().clone(), 0);
         host.shards.poll_request(&host.servers);
         host.handle(now, Input::Acquired(crate::StoreServerId(0), Ok(1)));
         let id = host.activate(now, address.clone());
         host.advance(now, &address);
         host.handle(now, Input::Loaded(id, Ok(None)));
+        host
+    }
 
-        host.change(now, &address, change);
+    /// Returns the violation that a host finds in the step that changes a loaded entity.
+    fn violation_after(change: fn(&mut ShardHost, &mut Activation)) -> Option<String> {
+        let now = TokioClock.now();
+        let violation = FirstViolation::default();
+        let mut host = loaded_host(now, &violation);
+
+        host.change(now, &address(), change);
         host.handle_timeout(now);
         violation.get().cloned()
+    }
+
+    /// Returns the error of the liveness check for a change that no step has followed.
+    fn lack_after(change: fn(&mut Activation, Instant)) -> String {
+        let now = TokioClock.now();
+        let mut host = loaded_host(now, &FirstViolation::default());
+        let mut entity = host.activations.remove(&address()).unwrap();
+        assert_eq!(host.check_step_liveness(now, &address(), &entity), Ok(()));
+
+        change(&mut entity, now);
+        host.check_step_liveness(now, &address(), &entity).unwrap_err()
     }
 
     #[test]
@@ -183,5 +210,66 @@ mod tests {
             entity.inbox.note_unread();
         });
         assert_eq!(lost.unwrap(), "cart/a waits for Inbox, which is not going to come");
+    }
+
+    #[test]
+    fn check_finds_more_entities_than_the_limit() {
+        let violation = FirstViolation::default();
+        let mut host = loaded_host(TokioClock.now(), &violation);
+        host.config.entities_max = 0;
+        host.check_host();
+        assert_eq!(violation.get().unwrap(), "1 entities are in memory, beyond the limit");
+    }
+
+    #[test]
+    fn check_finds_an_idle_entity_with_unread_messages() {
+        let lack = lack_after(|entity, _| entity.inbox.note_unread());
+        assert_eq!(lack, "has work, and waits for nothing");
+    }
+
+    #[test]
+    fn check_finds_a_pause_that_ends_before_the_timer() {
+        let lack = lack_after(|entity, now| {
+            entity.runner.pause(now);
+            entity.set_awaited(Awaited::Retry);
+        });
+        assert_eq!(lack, "has no timer for the end of its back-off");
+    }
+
+    #[test]
+    fn check_finds_changes_that_are_not_queued() {
+        let lack = lack_after(|entity, _| entity.draft.record_mut().state = Some("new".into()));
+        assert_eq!(lack, "has changes that no commit has");
+    }
+
+    #[test]
+    fn check_finds_a_reply_that_waits_for_no_deletion() {
+        let lack = lack_after(|entity, _| {
+            let responder = CallResponder(Box::new(drop));
+            let reply = WaitingReply { responder, outcome: Ok("reply".into()), has_written: true };
+            entity.commits.keep_closed_replies(vec![reply]);
+        });
+        assert_eq!(lack, "keeps replies for a deletion that has ended");
+    }
+
+    #[test]
+    fn check_finds_an_upkeep_whose_read_has_not_left_the_host() {
+        let lack = lack_after(|entity, now| {
+            let mut record = EntityRecord::default();
+            record.rows.garbage.insert(1, ALL_ENTRIES);
+            entity.draft = EntityDraft::new(Some(record));
+
+            let address = address();
+            let target = UpkeepTarget {
+                address: &address,
+                draft: &mut entity.draft,
+                commits: &entity.commits,
+                reply_rows: &mut entity.reply_rows,
+                rows_max: None,
+                takes_wide_commits: false,
+            };
+            assert!(entity.upkeep.advance(now, 0, target).is_some());
+        });
+        assert_eq!(lack, "has an upkeep that nothing continues");
     }
 }

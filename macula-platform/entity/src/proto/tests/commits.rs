@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use macula_core::settings::ms;
 
-use super::driver::{HostDriver, address, message, read, record, write};
+use super::driver::{HostDriver, address, message, read, record, shard, write};
 use crate::limits::{COMMIT_LEN_MAX, REQUEST_LEN_MAX};
 use crate::proto::host::Input;
 use crate::proto::host::commit_window::{COMMITS_MAX, LARGE_COMMIT_ENTITIES};
+use crate::proto::placement::ShardOrder;
 use crate::rows::own::{CallParking, RowActions, TurnWakes};
 use crate::{EntityMessage, EntityStoreError, StoreCommit, TurnOutcome};
 
@@ -219,4 +220,12 @@ fn parked_call_learns_that_a_full_store_has_refused_its_changes() {
     let mut host = parked(write(2));
     let full = EntityStoreError::Full("no space".to_owned());
     assert_eq!(host.committed(Err(full)), "Full, stop a");
+}
+
+#[test]
+fn queued_changes_of_a_lost_shard_get_no_commit() {
+    let mut host = congested(vec![write(1)]);
+    host.handle(Input::Shard(ShardOrder::Abort(shard("0"), "lost")));
+    assert_eq!(host.committed(Ok(())), "done");
+    assert_eq!(host.commits.len(), 1);
 }

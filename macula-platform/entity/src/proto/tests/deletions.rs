@@ -5,7 +5,10 @@ use crate::address::SYSTEM_KIND;
 use crate::limits::RECORD_LEN_MAX;
 use crate::proto::host::{Input, RangePurpose};
 use crate::rows::record::inventory::ALL_ENTRIES;
-use crate::{EntityAddress, EntityStoreError, RowPage, TurnActions};
+use crate::rows::usage::TenantMeasurement;
+use crate::{
+    Config, EntityAddress, EntityStoreError, RowPage, STATE_REQUEST, TurnActions, TurnOutcome,
+};
 
 /// Lets all commits succeed, and returns the outputs.
 fn commit_all(host: &mut HostDriver) -> String {
@@ -92,4 +95,32 @@ fn item_is_refused_if_the_record_cannot_name_its_keeper() {
         host.finish("a", outcome);
         assert_eq!(host.last_error.contains("names of its receivers"), is_refused);
     }
+}
+
+#[test]
+fn deletion_refuses_a_waiting_call_and_keeps_a_waiting_read() {
+    let mut host = HostDriver::new();
+    host.running("a", &record(1));
+    host.call("a");
+    host.call_named("a", STATE_REQUEST);
+
+    let outputs = host.finish("a", with(read(), TurnActions::delete));
+    assert_eq!(outputs.matches("Conflict").count(), 1, "{outputs}");
+    host.inbox("a", &[], false);
+    commit_all(&mut host);
+    assert_eq!(host.turns["a"].message.name, STATE_REQUEST);
+    assert_eq!(host.turns["a"].state, None);
+}
+
+#[test]
+fn tenant_beyond_its_quota_and_its_reserve_can_still_remove_an_entity() {
+    let mut host = HostDriver::with_config(Config { tenant_quota_kib: 1, ..Config::default() });
+    host.running("acme/a", &record(1));
+    // The stored reply is longer than the state that it replaces.
+    let outcome = TurnOutcome { reply: vec![0; 500].into(), ..read() };
+    assert_eq!(host.finish("acme/a", with(outcome, TurnActions::expire_now)), "measure acme");
+
+    let found = TenantMeasurement { replies_len: 1 << 20, ..TenantMeasurement::default() };
+    assert_eq!(host.handle(Input::Measured("acme".to_owned(), Ok(found))), "commit");
+    assert_eq!(host.committed(Ok(())), "done");
 }

@@ -118,8 +118,11 @@ impl HostDriver {
     }
 
     pub(super) fn with_capacity(entities_max: usize) -> Self {
+        Self::with_config(Config { entities_max, ..Config::default() })
+    }
+
+    pub(super) fn with_config(config: Config) -> Self {
         let now = TokioClock.now();
-        let config = Config { entities_max, ..Config::default() };
         let violation = FirstViolation::default();
         let mut driver = Self {
             host: ShardHost::new(config, (now, ms(START_MS)), 1).checked(Some(violation.clone())),
@@ -239,6 +242,15 @@ impl HostDriver {
     /// Sends a call whose outcome is not stored.
     pub(super) fn call_idempotent(&mut self, id: &str) -> String {
         self.send(id, IDEMPOTENT_SERIAL, None, false)
+    }
+
+    /// Sends a call whose request has this name, and an empty body.
+    pub(super) fn call_named(&mut self, id: &str, name: &str) -> String {
+        self.serial += 1;
+        let call = EntityCallId { client: self.client, serial: self.serial };
+        let mut attempt = CallAttempt::new(address(id), message(name), call);
+        attempt.timeout_ms = self.timeout_ms;
+        self.handle(Input::Call(Box::new(attempt), CallResponder(Box::new(drop))))
     }
 
     fn send(&mut self, id: &str, serial: u64, once: Option<&str>, is_retry: bool) -> String {

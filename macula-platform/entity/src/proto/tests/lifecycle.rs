@@ -2,7 +2,8 @@
 
 use super::driver::{HostDriver, START_MS, address, read, record, reminder, write};
 use crate::proto::host::{ActorEvent, CallResponder, Input};
-use crate::wire::{EntityCallId, Response};
+use crate::rows::record::inventory::JournalPhase;
+use crate::wire::{EntityCallId, REPAIR_REQUEST, Response};
 
 fn start_failure() -> ActorEvent {
     ActorEvent::StartFailed("no capacity".to_owned())
@@ -143,4 +144,32 @@ fn call_that_has_expired_in_the_queue_is_refused_when_it_becomes_the_first() {
 
     assert_eq!(host.pass(200), "");
     assert_eq!(host.finish("a", read()), "done, run a call, Unavailable");
+}
+
+#[test]
+fn withdrawal_does_not_activate_an_entity() {
+    let mut host = HostDriver::new();
+    let id = EntityCallId { client: 1, serial: 1 };
+    assert_eq!(host.handle(Input::Withdraw { to: address("a"), id, cycle: vec![] }), "");
+    assert_eq!(host.call("a"), "load a, start a");
+}
+
+#[test]
+fn call_that_expires_behind_a_journal_gets_that_reason() {
+    let mut stored = record(1);
+    stored.rows.journal = Some(JournalPhase::Valid);
+    let mut host = HostDriver::new();
+    host.call("a");
+    assert_eq!(host.loaded("a", Ok(stored.to_row(&address("a")))), "upkeep");
+
+    assert_eq!(host.pass(500), "Unavailable");
+    assert_eq!(host.last_error, "account/a is still storing the entries of a large request");
+}
+
+#[test]
+fn undecodable_repair_is_refused_and_leaves_the_entity_running() {
+    let mut host = HostDriver::new();
+    host.idle("a", &record(1));
+    assert_eq!(host.call_named("a", REPAIR_REQUEST), "Unsupported");
+    assert_eq!(host.call("a"), "run a call");
 }

@@ -13,7 +13,7 @@ use crate::proto::host::problems::PROBLEM_TTL;
 use crate::proto::host::scans::SWEEP_INTERVAL;
 use crate::proto::host::{ActorEvent, Input, RangePurpose};
 use crate::proto::placement::ShardOrder;
-use crate::{RowPage, rows};
+use crate::{EntityStoreError, RowPage, rows};
 
 #[test]
 fn closing_shard_commits_running_call_and_redirects_others() {
@@ -168,4 +168,23 @@ fn host_names_at_most_1000_failing_entities() {
         let outputs = host.loaded(&id, Ok(Some("junk".into())));
         assert_eq!(outputs, format!("{problem}Undecodable, stop {id}"));
     }
+}
+
+#[test]
+fn second_abort_of_a_shard_is_ignored() {
+    let abort = || Input::Shard(ShardOrder::Abort(shard("a"), "lost"));
+    let mut host = HostDriver::new();
+    assert_eq!(host.handle(abort()), "closed a");
+    assert_eq!(host.handle(abort()), "");
+}
+
+#[test]
+fn refused_commit_of_a_lost_shard_gives_no_second_response() {
+    let mut host = HostDriver::new();
+    host.running("a", &record(1));
+    assert_eq!(host.finish("a", write(1)), "commit");
+    let outputs = host.handle(Input::Shard(ShardOrder::Abort(shard("a"), "lost")));
+    assert_eq!(outputs, "retry (may have run), stop a, closed a");
+
+    assert_eq!(host.committed(Err(EntityStoreError::Full("no space".to_owned()))), "");
 }

@@ -172,3 +172,32 @@ fn overloaded(address: &EntityAddress, what: &str, max: usize) -> Response {
         "the owner of {address} has too many {what}: all callers share {max}, so try again later"
     )))
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+    use macula_platform_storage::harness::node;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::proto::host::followers::FollowerNodes;
+    use crate::wire::EntityMessage;
+
+    #[test]
+    fn full_table_of_followers_refuses_only_the_calls_of_followers() {
+        let now = TokioClock.now();
+        let address = EntityAddress::new("cart", "a").unwrap();
+        let mut host = ShardHost::new(Config::default(), (now, Duration::ZERO), 1);
+        host.shards.open(address.shard().clone(), 0);
+        host.followers = FollowerNodes::new(0);
+
+        let message = EntityMessage { name: "read".to_owned(), body: "".into() };
+        let mut attempt = CallAttempt::new(address, message, EntityCallId { client: 1, serial: 1 });
+        assert_eq!(host.count_call(now, &attempt, now), Ok(()));
+
+        attempt.follower = Some(Box::new(node(1)));
+        let refusal = overloaded(&attempt.to, "followers of this node or tenant", FOLLOWED_MAX);
+        assert_eq!(host.count_call(now, &attempt, now), Err(Box::new(refusal)));
+        assert_eq!(host.calls.used(), 1, "the refused call is counted");
+    }
+}

@@ -116,4 +116,20 @@ mod tests {
             table.prune(now + 2 * FOLLOW_INTERVAL);
         }
     }
+
+    #[test]
+    fn changes_beyond_the_limit_of_a_notice_go_into_the_next_one() {
+        let mut table = FollowerNodes::new(800);
+        let address = |id: usize| EntityAddress::new("cart", &id.to_string()).unwrap();
+        let changed: Vec<_> = (0..=NOTICE_ENTITIES_MAX).map(address).collect();
+        for entity in &changed {
+            assert!(table.insert(TokioClock.now(), entity, node(1)));
+            table.notify(entity);
+        }
+
+        let (first, rest) = changed.split_at(NOTICE_ENTITIES_MAX);
+        assert_eq!(table.poll_notice(), Some((node(1), first.to_vec())));
+        assert_eq!(table.poll_notice(), Some((node(1), rest.to_vec())));
+        assert_eq!(table.poll_notice(), None);
+    }
 }

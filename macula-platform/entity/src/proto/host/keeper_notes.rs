@@ -110,3 +110,35 @@ impl HostKeeperNotes {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::*;
+    use crate::rows::record::EntityRecord;
+
+    #[test]
+    fn obsolete_record_stays_while_the_table_lacks_the_note_of_its_keeper() {
+        let address = EntityAddress::new("cart", "a").unwrap();
+        let mut record = EntityRecord::default();
+        record.note_keeper("mail");
+        record.renew_stamp(1);
+        let wall_ms = record.obsolete_ms().unwrap();
+
+        let mut draft = EntityDraft::new(Some(record));
+        let mut outputs = VecDeque::new();
+        HostKeeperNotes::default().retire(
+            TokioClock.now(),
+            wall_ms,
+            &address,
+            &mut draft,
+            &mut outputs,
+        );
+
+        assert!(matches!(outputs.make_contiguous(), [Output::NoteKeeper(_)]), "{outputs:?}");
+        assert_eq!(Vec::from_iter(draft.record().keepers()), ["mail"]);
+        assert!(draft.record().obsolete_ms().unwrap() > wall_ms);
+        assert!(draft.pending().has_record(), "the later time is not committed");
+    }
+}

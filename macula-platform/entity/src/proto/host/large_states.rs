@@ -39,3 +39,23 @@ impl LargeStates {
         self.0.retain(|address, _| address.shard() != shard);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entity_is_named_at_80_percent_and_stays_named_down_to_75() {
+        let address = EntityAddress::new("cart", "a").unwrap();
+        let mut states = LargeStates::default();
+        for (len, is_named) in [
+            (NAMED_LEN_MIN - 1, false),
+            (NAMED_LEN_MIN, true),
+            (KEPT_LEN_MIN, true),
+            (KEPT_LEN_MIN - 1, false),
+        ] {
+            states.observe(&address, len);
+            assert_eq!(states.of_kind("cart").get(&address).copied(), is_named.then_some(len));
+        }
+    }
+}

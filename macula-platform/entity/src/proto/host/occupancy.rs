@@ -115,3 +115,21 @@ impl EntityOccupancy {
         self.idle.len() + self.busy.used()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_entity_beyond_the_share_of_its_tenant_is_not_counted() {
+        let mut occupancy = EntityOccupancy::new(8);
+        let mut entries = [OccupancyEntry::Uncounted; 8];
+        for (id, entry) in entries.iter_mut().enumerate() {
+            let address = EntityAddress::new("cart", &format!("acme/{id}")).unwrap();
+            occupancy.count(&address, entry, EntityUse::Busy);
+        }
+
+        assert_eq!(entries[6..], [OccupancyEntry::Busy, OccupancyEntry::Uncounted]);
+        assert_eq!(occupancy.busy_count(), 7);
+    }
+}

@@ -136,3 +136,85 @@ impl ReplyMover<'_> {
         row.replies_len()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::*;
+    use crate::proto::host::activation::Activation;
+    use crate::proto::host::entity_upkeep::UpkeepTarget;
+    use crate::store::RowPage;
+    use crate::wire::{CallAttempt, EntityCallId, EntityMessage};
+
+    /// Time at which the replies from the time zero have expired.
+    const WALL_MS: u64 = 1_000_000;
+
+    fn address() -> EntityAddress {
+        EntityAddress::new("cart", "a").unwrap()
+    }
+
+    /// Returns a record in which each client has got one reply at a time.
+    fn record_with_replies(clients: Range<u64>, reply_len: usize, at_ms: u64) -> EntityRecord {
+        let mut record = EntityRecord::default();
+        for client in clients {
+            let message = EntityMessage { name: "call".to_owned(), body: "".into() };
+            let call = CallAttempt::new(address(), message, EntityCallId { client, serial: 1 });
+            record.store_outcome(&call, &Ok(vec![0; reply_len].into()), at_ms, 0);
+        }
+        record
+    }
+
+    fn loaded(record: EntityRecord) -> Activation {
+        let mut entity = Activation::new(1, TokioClock.now());
+        entity.finish_load(EntityDraft::new(Some(record)));
+        entity
+    }
+
+    fn advance_upkeep(entity: &mut Activation) -> Option<Range<String>> {
+        let address = address();
+        let target = UpkeepTarget {
+            address: &address,
+            draft: &mut entity.draft,
+            commits: &entity.commits,
+            reply_rows: &mut entity.reply_rows,
+            rows_max: None,
+            takes_wide_commits: false,
+        };
+        entity.upkeep.advance(TokioClock.now(), WALL_MS, target)
+    }
+
+    #[test]
+    fn turn_waits_if_one_commit_cannot_move_enough_replies() {
+        let mut entity = loaded(record_with_replies(0..100, 1, WALL_MS));
+        let needed = NeededSpace { record_len: RECORD_LEN_MAX, messages_len: 0, client: None };
+        assert_eq!(entity.reply_mover(&address()).make_space(needed), Step::Wait(Awaited::Commit));
+
+        let moved = entity.draft.pending().rows().len();
+        assert!((1..100).contains(&moved), "{moved} replies have moved");
+        assert_eq!(entity.record().reply_count(), 100 - moved);
+    }
+
+    #[test]
+    fn upkeep_keeps_a_reply_that_has_replaced_an_expired_row_during_the_read() {
+        let address = address();
+        let mut record = record_with_replies(0..1, 2 * KEPT_LEN + 1, WALL_MS);
+        record.overflow = Some(ReplyOverflow { until_ms: 1, collect_ms: 1, has_only_keys: false });
+        let needed = NeededSpace::of_record(&record);
+        let mut entity = loaded(record);
+        assert!(advance_upkeep(&mut entity).is_some(), "the upkeep does not read");
+
+        assert_eq!(entity.reply_mover(&address).make_space(needed), Step::Done);
+        let moved = entity.draft.pending().rows().to_vec();
+        let key = row_key(&address, &ReplyKey::Client(0));
+        assert!(matches!(moved.as_slice(), [(written, Some(_))] if *written == key));
+
+        let expired = record_with_replies(0..1, 1, 0).to_row(&address).unwrap();
+        let page = RowPage { rows: vec![(key, expired)], has_more: false };
+        entity.upkeep.finish_read(TokioClock.now(), &address, Some(page)).unwrap();
+        assert_eq!(advance_upkeep(&mut entity), None);
+        assert_eq!(entity.draft.pending().rows(), moved.as_slice());
+    }
+}

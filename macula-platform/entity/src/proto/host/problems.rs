@@ -109,3 +109,22 @@ impl EntityProblems {
         self.unstored.retain(|address, _| address.shard() != shard);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::*;
+
+    #[test]
+    fn host_remembers_a_limited_number_of_refused_upkeeps() {
+        let address = |id: usize| EntityAddress::new("cart", &id.to_string()).unwrap();
+        let mut problems = EntityProblems::new(1);
+        for id in 0..=PROBLEMS_MAX {
+            problems.note_refused_upkeep(TokioClock.now(), &address(id));
+        }
+
+        assert!(problems.has_refused_upkeep(&address(PROBLEMS_MAX - 1)));
+        assert!(!problems.has_refused_upkeep(&address(PROBLEMS_MAX)));
+    }
+}

@@ -170,3 +170,21 @@ impl TurnRunner {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::*;
+
+    #[test]
+    fn running_turn_is_not_taken_as_ended() {
+        let mut runner = TurnRunner::default();
+        runner.set_actor(ActorPhase::Running);
+        let work = EntityWork::Message("key".to_owned());
+        runner.begin(7, TurnSource::Background { work, began: TokioClock.now() });
+
+        assert!(runner.take_ended().is_none());
+        assert_eq!(runner.running(), Some(7));
+    }
+}

@@ -27,6 +27,7 @@ mod ownership;
 mod prefixes;
 mod projections;
 mod quotas;
+mod refused_commits;
 mod repairs;
 mod reverse_ranges;
 mod scans;

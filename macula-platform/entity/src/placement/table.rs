@@ -290,3 +290,32 @@ impl PlacementTable {
         self.moves.push_back(moved);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn item() -> KeyValue {
+        KeyValue { value: Bytes::new(), created: 1, modified: 1, version: 1, lease: None }
+    }
+
+    #[test]
+    fn table_skips_keys_whose_last_parts_are_invalid() {
+        let mut table = PlacementTable::default();
+        for end in ["queue/later/mail", "host/no-node", "shard/128", "shard/first"] {
+            table.apply(format!("{PLACEMENT}kinds/cart/{end}").as_bytes(), Some(&item()), 0);
+            assert_eq!(table, PlacementTable::default(), "{end}");
+        }
+    }
+
+    #[test]
+    fn table_forgets_the_note_of_a_keeper_with_its_key() {
+        let mut table = PlacementTable::default();
+        let note = KeeperNote::Fixed("acme/mail".to_owned());
+        table.apply(&note.key("cart"), Some(&item()), 0);
+        assert!(table.keeper_notes.contains("cart", &note));
+
+        table.apply(&note.key("cart"), None, 0);
+        assert!(!table.keeper_notes.contains("cart", &note));
+    }
+}

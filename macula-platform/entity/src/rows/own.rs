@@ -273,3 +273,18 @@ pub struct CallParking {
     /// Longest wait, from the first turn of the call on. The time limit of the call also ends the wait.
     pub wait: Duration,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn rows_without_a_store_have_only_the_uncommitted_writes() {
+        let written = [("own/a".to_owned(), Some(Bytes::from("new")))];
+        let own = OwnRows::new("own/".to_owned(), BTreeSet::new(), written.iter(), false);
+        assert_eq!(own.read("a").await, Ok(Some(Bytes::from("new"))));
+
+        let closed = Error::Unavailable("the entity store is not open".to_owned());
+        assert_eq!(own.read("b").await, Err(closed));
+    }
+}

@@ -191,4 +191,9 @@ mod tests {
             assert_eq!(StorePartition::of_range(&rows::inbox(&entity), &inboxes_end), None);
         }
     }
+
+    #[test]
+    fn row_of_an_unknown_table_is_on_the_coordinator() {
+        assert_eq!(StorePartition::of_spread_row("later/cart/ada"), None);
+    }
 }

@@ -339,3 +339,36 @@ pub(crate) fn advance_reminder(
         _ => drop(reminders.remove(name)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{CallAttempt, EntityCallId};
+    use replies::ReplyKey;
+
+    #[test]
+    fn empty_record_is_told_from_another_map_by_its_stamp() {
+        let decode =
+            |field: &str| EntityRecord::from_row(&encode(&BTreeMap::from([(field, 0_u8)])));
+        assert_eq!(decode("stamp").unwrap(), EntityRecord::default());
+
+        let error = decode("other").unwrap_err();
+        assert!(error.to_string().contains("the row has no field of a record"), "{error}");
+    }
+
+    #[test]
+    fn changes_of_an_absent_session_leave_the_other_sessions() {
+        let call_of = |client| {
+            let message = EntityMessage { name: "call".to_owned(), body: Bytes::new() };
+            let address = EntityAddress::new("cart", "a").unwrap();
+            CallAttempt::new(address, message, EntityCallId { client, serial: 1 })
+        };
+        let mut record = EntityRecord::default();
+        record.store_outcome(&call_of(1), &Ok("reply".into()), 0, 0);
+        let before = record.clone();
+
+        record.discard_outcome(&call_of(2));
+        assert_eq!(record.take_reply(&ReplyKey::Client(2), usize::MAX), EntityRecord::default());
+        assert_eq!(record, before);
+    }
+}

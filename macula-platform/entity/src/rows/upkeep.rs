@@ -292,3 +292,35 @@ fn prefixes_of_new_entries(address: &EntityAddress, record: &EntityRecord) -> Ve
     let collections = reference::all_in(record.state.as_deref()).into_iter().filter(only_adds);
     collections.map(|found| rows::own_rows(address) + &entry_key(found.id, "")).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rows::record::encode;
+
+    #[test]
+    fn erasure_of_replies_ends_in_a_record_without_their_rows() {
+        let mut record = EntityRecord::default();
+        record.rows.erases_replies = true;
+        UpkeepTask::EraseReplies.finish(&mut record, 1);
+        assert_eq!(record, EntityRecord::default());
+    }
+
+    #[test]
+    fn wide_commit_leaves_out_a_row_that_is_newer_than_the_journal() {
+        let address = EntityAddress::new("cart", "a").unwrap();
+        let mut record = EntityRecord::default();
+        record.state = Some(encode(&"$macula.rows/log/0000000000000001/start=0/len=2/revision=1"));
+        let full_key = |key: &str| rows::own_rows(&address) + key;
+        let entry = |index| entry_key(1, &index_key(index));
+
+        let value = Some(Bytes::from("entry"));
+        let packed = journal::pack([(entry(0), value.clone()), (entry(1), value.clone())].into());
+        let stored = packed.into_iter().map(|(key, row)| (full_key(&key), row.unwrap()));
+        let mut pass = UpkeepPass::new(UpkeepTask::Journal(JournalPhase::Valid), &address, 0);
+        pass.finish_read(&address, RowPage { rows: stored.collect(), has_more: false }).unwrap();
+
+        pass.note_write(&full_key(&entry(0)));
+        assert_eq!(pass.poll_wide_writes(&address, &record, &[]), [(full_key(&entry(1)), value)]);
+    }
+}

@@ -154,3 +154,22 @@ fn of_message_row(tenant: &str, key: &str, value: &Bytes) -> Option<usize> {
     let len = wire::decode::<EntityMessage>(value).map_or(value.len(), |message| message.len());
     Some(of_message(&from, &rows::parse_message(key)?, len))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::harness::MemoryStore;
+
+    #[tokio::test(start_paused = true)]
+    async fn measurement_counts_entries_and_no_journal() {
+        let prefix = rows::own_rows(&EntityAddress::new("cart", "acme/a").unwrap());
+        let entry = format!("{prefix}entry");
+        let store = MemoryStore::default();
+        for key in [entry.clone(), format!("{prefix}{}0", journal::PREFIX)] {
+            store.rows.lock().insert(key, "value".into());
+        }
+
+        let found = measure(&store, vec!["cart".into()], "acme").await.unwrap();
+        assert_eq!(found.data_len, entry.len() + "value".len());
+    }
+}

@@ -193,3 +193,24 @@ async fn store_that_reads_only_forwards_returns_the_last_rows() {
     let page = store.range_rev("a".to_owned(), "c".to_owned(), 1).await.unwrap();
     assert_eq!(page, RowPage { rows: vec![("b".to_owned(), Bytes::new())], has_more: true });
 }
+
+#[tokio::test(start_paused = true)]
+async fn marker_that_names_neither_database_opens_none() {
+    let cluster = AccountCluster::of(0).await;
+    let runtime = node_with(&cluster, &database("first"), Some(&database("second")));
+    let marker = StoreMarker { name: "database".to_owned(), id: "third".to_owned() };
+
+    let opened = runtime.0.parts.stores.open_marked(&marker).await;
+    assert_fails(
+        opened,
+        Error::Conflict,
+        "the id third, and this node reaches the one with the id second",
+    );
+}
+
+#[tokio::test]
+#[expect(deprecated, reason = "programs for earlier releases may call the method")]
+async fn shared_store_has_no_earlier_hosts_by_default() {
+    let store = Database::default();
+    assert_eq!(store.has_earlier_hosts().await, Ok(false));
+}

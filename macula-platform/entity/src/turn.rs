@@ -417,3 +417,34 @@ fn new_reminder(
         shift_ms: None,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Kind whose state is the value of its only label.
+    #[derive(Debug)]
+    struct Tickets;
+
+    impl EntityBehavior for Tickets {
+        fn instantiate(&self) -> Box<dyn EntityInstance> {
+            unreachable!("labels need no handlers")
+        }
+
+        fn labels(
+            &self,
+            _of: &EntityAddress,
+            state: &[u8],
+        ) -> Result<Vec<(&str, LabelValue)>, Error> {
+            Ok(vec![("status", LabelValue::from(str::from_utf8(state).unwrap()))])
+        }
+    }
+
+    #[test]
+    fn state_labels_are_the_labels_without_summaries_by_default() {
+        let address = EntityAddress::new("ticket", "a").unwrap();
+        let labels = Tickets.state_labels(&address, b"open").unwrap();
+        assert_eq!(labels.values, BTreeSet::from(["status/topen".to_owned()]));
+        assert!(labels.summaries.is_empty());
+    }
+}

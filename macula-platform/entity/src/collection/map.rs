@@ -527,3 +527,44 @@ where
         Ok(map)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rows::record::encode;
+
+    #[derive(Serialize, Deserialize)]
+    struct Line {
+        name: String,
+        count: u8,
+    }
+
+    #[derive(Serialize)]
+    struct LaterLine {
+        name: &'static str,
+        count: u8,
+        note: &'static str,
+    }
+
+    #[test]
+    fn map_takes_no_stored_values_from_another_map() {
+        let content = EntityMap::<String, u8>::from_iter([("a".to_owned(), 1)]).0.into_inner();
+        let own = encode(&BTreeMap::from([("a", 1)]));
+        assert_eq!(content.extended_values_in(&own), Some(BTreeMap::new()));
+
+        let longer = encode(&BTreeMap::from([("a", 1), ("b", 2)]));
+        assert_eq!(content.extended_values_in(&longer), None);
+        let of_texts = encode(&BTreeMap::from([("a", "text")]));
+        assert_eq!(content.extended_values_in(&of_texts), None);
+    }
+
+    #[test]
+    fn value_that_would_misplace_an_unknown_field_is_refused_with_advice() {
+        let stored = encode(&vec![LaterLine { name: "tea", count: 1, note: "green" }]);
+        let entry = ("key".to_owned(), vec![Line { name: "tea".to_owned(), count: 2 }]);
+
+        let error = encode_over(&entry, &stored).unwrap_err();
+        assert!(matches!(error, Error::Failed(_)), "{error:?}");
+        assert!(error.to_string().contains("`remove` the key before the `insert`"), "{error}");
+    }
+}

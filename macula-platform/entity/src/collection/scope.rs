@@ -372,3 +372,36 @@ fn rows_of(link: &RowLink) -> Result<Arc<OwnRows>, Error> {
     let rows = with_turn(|turn| turn.rows_of(link.reference).cloned());
     rows.flatten().ok_or_else(|| link.refuse_read())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::EntityMap;
+
+    #[tokio::test]
+    async fn turn_fails_if_the_encoding_of_the_state_hides_a_collection() {
+        let turn = TurnCollections {
+            address: EntityAddress::new("cart", "a").unwrap(),
+            number: 1,
+            state_before: None,
+            rows: None,
+            free_collections: 1,
+            phase: EncodingPhase::Handler,
+            stored: None,
+            links: WatchedLinks::default(),
+            failure: None,
+        };
+        let handler = async {
+            let map = EntityMap::<String, u8>::from_iter([("key".to_owned(), 1)]);
+            let encoded = store_collections(|| wire::encode(&map)).unwrap();
+            // The reversed bytes stand for a compression.
+            let state: Bytes = encoded.iter().rev().copied().collect();
+            Ok(TurnOutcome { state: Some(state), ..TurnOutcome::default() })
+        };
+
+        let mut links = WatchedLinks::default();
+        let error = turn.scope(&mut links, handler).await.unwrap_err();
+        let text = "the state of cart/a cannot be stored: a collection is hidden by a custom encoding of the state";
+        assert_eq!(error, Error::Failed(text.to_owned()));
+    }
+}

@@ -156,4 +156,12 @@ mod tests {
         find_stored(&marked, &encode(&[[7], [8]]), DEPTH_MAX, &mut found);
         assert_eq!(found, [(0, vec![encode(&[8])]), (1, vec![encode(&[7])])].into());
     }
+
+    #[test]
+    fn stored_text_that_looks_like_a_marker_is_no_collection() {
+        let text = encode(&format!("{MARKER_PREFIX}0"));
+        let mut found = StoredParts::new();
+        find_stored(&text, &text, DEPTH_MAX, &mut found);
+        assert_eq!(found, StoredParts::new());
+    }
 }

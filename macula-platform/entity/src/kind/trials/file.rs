@@ -126,3 +126,59 @@ fn key_of(address: &EntityAddress) -> u64 {
 fn offset_of(index: usize) -> u64 {
     u64::try_from(HEADER_LEN + index * SLOT_LEN).unwrap_or(u64::MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use macula_platform_storage::harness::Files;
+
+    use super::*;
+
+    const CRASHED: TrialEntry = TrialEntry { state: 1, version: 2, crashes: 3 };
+
+    fn address(id: &str) -> EntityAddress {
+        EntityAddress::new("cart", id).unwrap()
+    }
+
+    fn crashes(trials: &TrialFile, id: &str) -> Option<u64> {
+        trials.get(&address(id)).map(|entry| entry.crashes)
+    }
+
+    #[test]
+    fn next_process_reuses_the_slot_of_a_trial_that_has_ended() {
+        let files = Files::new("trial-slots");
+        fs::create_dir_all(&files.0).unwrap();
+        let path = files.0.join("trials");
+
+        let mut trials = TrialFile::open(&path).unwrap();
+        trials.insert(&address("a"), CRASHED);
+        trials.insert(&address("b"), CRASHED);
+        trials.remove(&address("a"));
+        trials.remove(&address("absent"));
+        trials.close();
+
+        let mut trials = TrialFile::open(&path).unwrap();
+        trials.insert(&address("c"), CRASHED);
+        trials.close();
+        assert_eq!(fs::metadata(&path).unwrap().len(), offset_of(2));
+
+        let trials = TrialFile::open(&path).unwrap();
+        assert_eq!(["a", "b", "c"].map(|id| crashes(&trials, id)), [None, Some(3), Some(3)]);
+    }
+
+    #[test]
+    fn trial_stays_in_memory_if_the_file_cannot_be_written() {
+        let files = Files::new("trial-failing-disk");
+        fs::create_dir_all(&files.0).unwrap();
+        let path = files.0.join("trials");
+
+        let mut trials = TrialFile::open(&path).unwrap();
+        // This handle is only for reading.
+        trials.file = File::open(&path).unwrap();
+        trials.insert(&address("a"), CRASHED);
+
+        assert_eq!(crashes(&trials, "a"), Some(3));
+        assert_eq!(fs::metadata(&path).unwrap().len(), offset_of(0));
+    }
+}

@@ -82,14 +82,6 @@ impl EntityBehavior for WithFaults<Box<dyn EntityBehavior>> {
         self.0.label_names()
     }
 
-    fn labels(
-        &self,
-        of: &EntityAddress,
-        state: &[u8],
-    ) -> Result<Vec<(&str, crate::LabelValue)>, Error> {
-        self.0.labels(of, state)
-    }
-
     fn state_labels(&self, of: &EntityAddress, state: &[u8]) -> Result<crate::StateLabels, Error> {
         self.0.state_labels(of, state)
     }

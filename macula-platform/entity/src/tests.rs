@@ -14,6 +14,7 @@ mod collections;
 mod damaged_rows;
 mod deploys;
 mod failures;
+mod fixtures;
 mod idle;
 mod keepers;
 mod labels;

@@ -245,3 +245,34 @@ fn place_of_row(key: &str) -> RowPlace {
 fn place_of_fence(name: &str) -> RowPlace {
     StorePartition::of_spread_fence(name).map(StorePartition::number)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use parking_lot::Mutex;
+
+    use super::{ServerOutage, SimulatedServers, SpreadStore};
+    use crate::harness::MemoryStore;
+    use crate::{EntityStore as _, rows};
+
+    #[tokio::test(start_paused = true)]
+    async fn spread_store_reads_a_range_in_both_directions_only_with_all_workers() {
+        let [first, last] =
+            ["state/cart/a", "state/cart/b"].map(|key| (key.to_owned(), Bytes::new()));
+        let memory = Arc::<MemoryStore>::default();
+        memory.rows.lock().extend([first.clone(), last.clone()]);
+        let servers = Arc::new(Mutex::new(SimulatedServers::new(2)));
+        let store = SpreadStore::new(memory, Arc::clone(&servers));
+        let from = rows::states("cart");
+        let to = rows::end_of(&from);
+
+        assert_eq!(store.range(from.clone(), to.clone(), 1).await.unwrap().rows, [first]);
+        assert_eq!(store.range_rev(from.clone(), to.clone(), 1).await.unwrap().rows, [last]);
+
+        servers.lock().outages.insert(2, ServerOutage::Refusing);
+        let error = store.range(from, to, 1).await.unwrap_err().to_string();
+        assert!(error.ends_with("the server 2 is down"), "{error}");
+    }
+}

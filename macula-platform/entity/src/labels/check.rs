@@ -328,3 +328,63 @@ impl LabelPass<'_> {
         Box::pin(client.call_idempotent(to.clone(), message, RELABEL_TIMEOUT)).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use macula_core::settings::secs;
+    use tokio::time::sleep;
+
+    use super::{LabelChecker, PlacementTable, ShardOwners, TableView};
+    use crate::harness::{CALLER, ClusterSetup};
+    use crate::tests::cluster::AccountCluster;
+
+    const KIND: &str = "account";
+
+    /// Returns a checker on the node without a host, so that an outage of that node moves no shard.
+    async fn start() -> (AccountCluster, LabelChecker, ShardOwners) {
+        let setup = ClusterSetup { has_one_voter: true, ..ClusterSetup::default() };
+        let cluster = AccountCluster::start(1, setup).await;
+        let host = &cluster.hosts[&11].runtime;
+        let hosted = Arc::clone(&host.0.kinds.read()[KIND]);
+
+        let owners_in = |view: &TableView| ShardOwners::of(view.as_ref().ok()?, KIND);
+        let mut view = host.0.directory.subscribe();
+        let placed = view.wait_for(|view| owners_in(view).is_some()).await.unwrap().clone();
+
+        let checker =
+            LabelChecker { runtime: cluster.caller.clone(), kind: KIND.to_owned(), hosted };
+        (cluster, checker, owners_in(&placed).unwrap())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn check_counts_without_the_voters_and_is_recorded_at_their_return() {
+        let (cluster, checker, owners) = start().await;
+        cluster.world.cut(CALLER);
+
+        let outage = async {
+            sleep(secs(30)).await;
+            assert_eq!(checker.hosted.labels.lock().checked, owners.revision);
+            assert_eq!(checker.hosted.labels.lock().compared, 0);
+            cluster.mend();
+        };
+        tokio::join!(Box::pin(checker.complete(&owners)), outage);
+
+        let table = cluster.caller.read_table().await.unwrap();
+        assert_eq!(checker.hosted.labels.lock().compared, table.labels[KIND].modified);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn check_is_not_recorded_without_its_kind_or_after_a_move() {
+        let (cluster, checker, owners) = start().await;
+        let mut before_move = PlacementTable::clone(&owners.table);
+        before_move.kinds.get_mut(KIND).unwrap().assignments.get_mut(&0).unwrap().created -= 1;
+
+        for table in [PlacementTable::default(), before_move] {
+            checker.record(&table).await.unwrap();
+        }
+        assert!(cluster.caller.read_table().await.unwrap().labels.is_empty());
+        assert_eq!(checker.hosted.labels.lock().compared, 0);
+    }
+}

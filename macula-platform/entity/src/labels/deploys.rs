@@ -194,3 +194,30 @@ async fn read_sample(
     }
     Ok(page.rows)
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::read_sample;
+    use crate::harness::MemoryStore;
+    use crate::limits::PAGE_ROWS;
+
+    #[tokio::test(start_paused = true)]
+    async fn sample_has_the_labelled_records_behind_its_first_page() {
+        let store = MemoryStore::default();
+        let first_page = (0..PAGE_ROWS).map(|id| format!("state/cart/{id}"));
+        let others = [
+            "state/cart/rare",
+            "state/cart/unlabelled",
+            "label/cart/open/damaged",
+            "label/cart/open/tyes\tdeleted",
+            "label/cart/open/tyes\trare",
+        ];
+        let keys = first_page.chain(others.map(str::to_owned));
+        store.rows.lock().extend(keys.map(|key| (key, Bytes::new())));
+
+        let sample = read_sample(&store, "cart", &["open".to_owned()].into()).await.unwrap();
+        assert_eq!(sample[PAGE_ROWS..], [("state/cart/rare".to_owned(), Bytes::new())]);
+    }
+}

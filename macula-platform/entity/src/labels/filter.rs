@@ -147,3 +147,34 @@ fn convert(value: &LabelValue, tag: char) -> Option<LabelValue> {
         _ => value.to_string().parse().ok().map(LabelValue::Integer),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Bound;
+
+    use super::{LABEL_PARTS_MAX, LabelFilter, LabelValue};
+
+    fn starts_of(filter: &LabelFilter) -> Vec<String> {
+        filter.keys("x").unwrap().ranges.into_iter().map(|range| range.start).collect()
+    }
+
+    #[test]
+    fn filter_reads_nothing_for_a_prefix_that_is_longer_than_any_value() {
+        let prefix = vec![LabelValue::Integer(1); LABEL_PARTS_MAX + 1];
+        assert!(starts_of(&LabelFilter { prefix, ranges: Vec::new() }).is_empty());
+    }
+
+    #[test]
+    fn filter_reads_no_texts_for_a_prefix_that_is_an_integer() {
+        let filter = LabelFilter { prefix: vec![LabelValue::Integer(1)], ranges: Vec::new() };
+        let one = "i80000000000000000000000000000001";
+        assert_eq!(starts_of(&filter), [format!("x/{one}\t"), format!("x/p{one} ")]);
+    }
+
+    #[test]
+    fn filter_that_starts_at_no_parts_reads_all_values_with_parts() {
+        let range = [Bound::Included(LabelValue::Parts(Vec::new())), Bound::Unbounded];
+        let filter = LabelFilter { prefix: Vec::new(), ranges: vec![range] };
+        assert_eq!(starts_of(&filter), ["x/pi", "x/pt"]);
+    }
+}

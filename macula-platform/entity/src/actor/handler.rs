@@ -183,3 +183,28 @@ fn note_keepers(system: &dyn SystemKind, actions: &mut TurnActions) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::{TurnActions, note_keepers};
+    use crate::tests::cluster::AccountCluster;
+    use crate::{EntityAddress, EntityMessage, SYSTEM_KIND};
+
+    #[tokio::test(start_paused = true)]
+    async fn turn_notes_the_keeper_of_its_item_unless_it_deletes_its_entity() {
+        let cluster = AccountCluster::of(0).await;
+        let system = cluster.caller.system();
+        let keeper = EntityAddress::new(SYSTEM_KIND, "mail").unwrap();
+        let item = EntityMessage { name: "item".to_owned(), body: Bytes::new() };
+
+        for deletes in [false, true] {
+            let messages = vec![(keeper.clone(), item.clone())];
+            let mut actions = TurnActions { deletes, messages, ..TurnActions::default() };
+            note_keepers(system, &mut actions);
+            assert_eq!(actions.keepers.contains(&keeper), !deletes);
+            assert_eq!(system.is_item(&actions.messages[0].1), !deletes);
+        }
+    }
+}

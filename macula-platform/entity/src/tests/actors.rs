@@ -1,16 +1,19 @@
 //! Actors of entities: tasks, which become children of their supervisor when they crash or are slow.
 
+use std::sync::Arc;
+
 use macula_core::path::Path;
 use macula_core::settings::{ms, secs};
 use macula_core::supervision::proto::LifecycleChange;
-use macula_core::supervision::{ExitReason, SupervisorHandle, TreeEventKind};
+use macula_core::supervision::{ExitReason, Supervisor, SupervisorHandle, TreeEventKind};
 use macula_platform_raft::harness::until;
 use tokio::time::sleep;
 
 use super::account::{AccountOp, KIND, address, call};
 use super::cluster::{AccountCluster, ClusterSetup};
-use super::failures::slow;
-use crate::{Error, KindOptions};
+use super::failures::{failing, slow};
+use super::operators::assert_fails;
+use crate::{EntityAddressInternals as _, Error, KindOptions, host_kind};
 
 fn supervisor(cluster: &AccountCluster) -> SupervisorHandle {
     cluster.hosts[&11].tree.supervisor(&Path::parse(KIND).unwrap()).unwrap()
@@ -148,4 +151,72 @@ async fn restart_of_a_kind_drops_all_its_handlers_first() {
     for id in ["a", "idle"] {
         assert_eq!(call(&cluster.caller, id, AccountOp::Append(2)).await, Ok((1, Some(2))));
     }
+}
+
+/// Returns a cluster whose accounts run below the supervisor `small`, of which the entity `b` is the only possible child.
+async fn with_full_supervisor() -> AccountCluster {
+    let cluster = AccountCluster::of(1).await;
+    let host = &cluster.hosts[&11];
+    let (child, small) = Supervisor::dynamic("small", 1).unwrap().split();
+    host.tree.handle().start_child(child).await.unwrap();
+
+    let behavior = Arc::clone(&host.runtime.0.kinds.read()[KIND].behavior);
+    assert!(host_kind(&host.runtime, KIND, KindOptions::default(), behavior, small).is_none());
+    call(&cluster.caller, "b", slow(600, AccountOp::Append(1))).await.unwrap();
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_turn_fails_if_the_supervisor_keeps_refusing_its_child() {
+    let cluster = with_full_supervisor().await;
+    let refused = call(&cluster.caller, "a", slow(600, AccountOp::Append(1))).await;
+    let reason =
+        "its supervisor has refused it: the supervisor has reached its limit of 1 children";
+    assert_fails(refused, Error::Failed, reason);
+    assert_eq!(call(&cluster.caller, "a", AccountOp::Append(2)).await, Ok((1, Some(2))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_turn_whose_child_is_refused_ends_with_its_supervisor() {
+    let cluster = with_full_supervisor().await;
+    let restart = async {
+        handler_runs(&cluster).await;
+        // The turn is slow after half a second, and the task then asks for its child for more than a second.
+        sleep(secs(1)).await;
+        cluster.hosts[&11].tree.handle().restart_running("small").await.unwrap();
+    };
+
+    let running = call(&cluster.caller, "a", slow(5_000, AccountOp::Append(1)));
+    let (result, ()) = tokio::join!(running, restart);
+    assert_fails(result, Error::Failed, "the actor of account/a has ended: shutdown");
+}
+
+#[tokio::test(start_paused = true)]
+async fn entity_whose_path_stays_reserved_is_named_and_starts_afterwards() {
+    let cluster = AccountCluster::of(1).await;
+    let reservation = supervisor(&cluster).reserve_path(address("a").child_id().unwrap()).unwrap();
+    let release = async {
+        until(|| failing(&cluster).concat().contains("account/a: its actor does not start")).await;
+        drop(reservation);
+    };
+
+    let (result, ()) = tokio::join!(call(&cluster.caller, "a", AccountOp::Append(1)), release);
+    assert_eq!(result, Ok((1, Some(1))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_kind_lets_its_series_end_once_it_has_no_shards() {
+    let cluster = AccountCluster::of(1).await;
+    let host = &cluster.hosts[&11];
+    let has_series = || host.runtime.0.kinds.read()[KIND].has_series;
+    assert!(has_series());
+
+    host.tree.handle().terminate_child(KIND).await.unwrap();
+    host.tree.handle().delete_child(KIND).await.unwrap();
+    until(|| !has_series()).await;
+    assert_eq!(host.runtime.0.reports.lock()[KIND].shards, 0);
+
+    // The last report of a host records no gauge of that kind.
+    host.tree.stop().await;
+    assert!(!has_series());
 }

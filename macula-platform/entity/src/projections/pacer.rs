@@ -115,3 +115,27 @@ impl DeliveryPacer {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+
+    use super::{
+        DeliveryPacer, EntityAddress, MarkedEntity, NEW_SUSPECT_DELAY_MAX, RETRY_DELAY_MAX,
+        SUSPECTS_MAX,
+    };
+
+    #[test]
+    fn pacer_delays_the_whole_projection_once_it_has_too_many_suspects() {
+        let now = TokioClock.now();
+        let mut pacer = DeliveryPacer::new();
+        let mut fail = |id: usize| {
+            let address = EntityAddress::new("cart", &id.to_string()).unwrap();
+            pacer.note_failure(now, &[MarkedEntity { address, marks: Vec::new() }], "refused")
+        };
+
+        assert_eq!((0..SUSPECTS_MAX).map(&mut fail).max(), Some(NEW_SUSPECT_DELAY_MAX));
+        assert_eq!(fail(SUSPECTS_MAX), RETRY_DELAY_MAX);
+        assert_eq!(pacer.suspects.len(), SUSPECTS_MAX);
+    }
+}

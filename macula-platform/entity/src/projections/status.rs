@@ -247,3 +247,48 @@ impl Drop for ProjectionStatus {
         self.set_divergence(None);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+    use macula_platform_storage::harness::logged::take_log_of;
+
+    use super::{CopyDivergence, LAG_INTERVAL, ProjectionStatus, ProjectionTask};
+    use crate::EntityRuntimeInternals as _;
+    use crate::tests::cluster::AccountCluster;
+
+    fn status_in(cluster: &AccountCluster) -> ProjectionStatus {
+        let runtime = cluster.caller.clone();
+        let task = ProjectionTask { runtime, kind: "cart".to_owned(), name: "index".to_owned() };
+        ProjectionStatus::new(&task)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lag_grows_until_the_scan_that_fills_a_projection_has_ended() {
+        let cluster = AccountCluster::of(0).await;
+        let status = status_in(&cluster);
+        let began = status.state.lock().complete_at;
+        let later = TokioClock.now() + LAG_INTERVAL;
+
+        status.note_filling();
+        status.note_complete(later);
+        assert_eq!(status.state.lock().complete_at, began);
+
+        status.note_scanned();
+        status.note_complete(later);
+        assert_eq!(status.state.lock().complete_at, Some(later));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn divergence_is_logged_once_and_shows_its_latest_cause() {
+        let cluster = AccountCluster::of(0).await;
+        let status = status_in(&cluster);
+        take_log_of(env!("CARGO_CRATE_NAME"));
+
+        status.set_divergence(Some(CopyDivergence::Restored));
+        status.set_divergence(Some(CopyDivergence::Retired));
+        let log = take_log_of(env!("CARGO_CRATE_NAME")).concat();
+        assert_eq!(log.matches("may differ from the store").count(), 1, "{log}");
+        assert!(cluster.caller.diverged_projections().concat().contains("after its retirement"));
+    }
+}

@@ -14,10 +14,11 @@ use super::cluster::MemoryStore;
 use super::log::take_log;
 use super::shelf::{Shelf, ShelfOp, run_ops};
 use crate::harness::{ClusterSetup, HostProgram, ServerOutage, SimulatedCluster};
+use crate::rows::projection::ProjectionKeys;
 use crate::runtime::EntityRuntimeInternals as _;
 use crate::{
     EncodedChange, EntityAddress, EntityBehavior, EntityRuntime, Error, LogLocation, Projection,
-    ProjectionHandler, locate_log, rows,
+    ProjectionHandler, host_kind, locate_log, rows,
 };
 
 /// Program with one projection of the logs of shelves.
@@ -214,4 +215,37 @@ async fn projection_warns_of_entries_that_their_log_has_dropped() {
 
     let is_warning = |line: &String| line.contains("dropped entries") && line.contains("3..5");
     until(|| take_log().iter().any(is_warning)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn scan_marks_a_damaged_record_so_that_its_projection_names_it() {
+    let mut cluster = ArchiveCluster::of(1).await;
+    let mut stored = cluster.memory.rows.lock().clone();
+    stored.insert(rows::state(&address("a")), "junk".into());
+    take_log();
+    cluster.replace_host(Some(stored)).await;
+
+    let is_warning =
+        |line: &String| line.contains("projection") && line.contains("record of account/a");
+    until(|| take_log().iter().any(is_warning)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn projection_takes_no_fence_once_its_kind_is_hosted_without_it() {
+    let cluster = ArchiveCluster::of(1).await;
+    cluster.push("a").await;
+    let fence = ProjectionKeys::new(KIND, "archive").fence;
+    let epoch = cluster.memory.fences.lock()[&fence];
+
+    let host = &cluster.hosts[&11];
+    let hosted = Arc::clone(&host.runtime.0.kinds.read()[KIND]);
+    let runtime = host.runtime.clone();
+    let accounts = Arc::new(Accounts { runtime, probe: Arc::default(), projections: Vec::new() });
+    let supervisor = hosted.supervisor.clone();
+    assert!(host_kind(&host.runtime, KIND, hosted.options, accounts, supervisor).is_none());
+
+    host.tree.handle().restart_running("projection:account:archive").await.unwrap();
+    tokio::time::sleep(secs(2)).await;
+    assert_eq!(cluster.memory.fences.lock()[&fence], epoch);
+    assert!(host.runtime.projection_problems().is_empty());
 }

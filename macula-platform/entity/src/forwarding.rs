@@ -410,3 +410,95 @@ pub(crate) async fn forward_all(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use bytes::Bytes;
+    use parking_lot::Mutex;
+
+    use super::{LINK_MESSAGES_MAX, LinkSession, MessageForwarder, SESSIONS_MAX, forward_all};
+    use crate::address::{EntityAddress, ShardId};
+    use crate::harness::MemoryStore;
+    use crate::limits::SHARDS;
+    use crate::rows;
+    use crate::rows::outbox::{self, MessageLink, OUTBOX};
+
+    fn receiver() -> EntityAddress {
+        EntityAddress::new("cart", "b").unwrap()
+    }
+
+    /// Stores as many messages from an entity of a kind as a round takes, and returns their link.
+    fn fill_link(store: &MemoryStore, kind: &str) -> MessageLink {
+        let from = EntityAddress::new(kind, "a").unwrap();
+        let link = MessageLink::between(&from, &receiver()).unwrap();
+        for stamp in (0_u64..).take(LINK_MESSAGES_MAX) {
+            let message = rows::message(&receiver(), stamp, &from);
+            let key = format!("{}{stamp:016x}\t{message}", link.messages());
+            store.rows.lock().insert(key, Bytes::new());
+        }
+        link
+    }
+
+    fn keys_with(store: &MemoryStore, prefix: &str) -> Vec<String> {
+        store.rows.lock().keys().filter(|key| key.starts_with(prefix)).cloned().collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn round_divides_links_that_do_not_fit_into_one_commit() {
+        let store = MemoryStore::default();
+        *store.is_narrow.lock() = true;
+        let links = ["cart", "shop"].map(|kind| fill_link(&store, kind));
+        let notices = Mutex::new(Vec::new());
+        let notify = |receivers: Vec<EntityAddress>| notices.lock().push(receivers);
+
+        let unfinished = MessageForwarder::default().forward(&store, &links, &notify).await;
+        assert_eq!(unfinished, Ok(Vec::new()));
+        assert_eq!(*notices.lock(), [[receiver()], [receiver()]]);
+        assert_eq!(keys_with(&store, &rows::inbox(&receiver())).len(), 2 * LINK_MESSAGES_MAX);
+        assert!(keys_with(&store, OUTBOX).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn round_without_links_changes_nothing() {
+        let store = MemoryStore::default();
+        fill_link(&store, "cart");
+        assert_eq!(MessageForwarder::default().forward(&store, &[], &drop).await, Ok(Vec::new()));
+        assert_eq!(keys_with(&store, OUTBOX).len(), LINK_MESSAGES_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn damaged_key_in_the_outbox_holds_up_no_link_and_fails_a_wait_for_it() {
+        let store = MemoryStore::default();
+        let links = ["cart", "shop"].map(|kind| fill_link(&store, kind));
+        let damaged = outbox::to_partition(receiver().shard_number()) + "junk";
+        store.rows.lock().insert(damaged.clone(), Bytes::new());
+
+        MessageForwarder::default().forward(&store, &links, &drop).await.unwrap();
+        let left = keys_with(&store, OUTBOX);
+        assert_eq!(left, [damaged]);
+
+        let error = Box::pin(forward_all(&store, left)).await.unwrap_err().to_string();
+        assert!(error.ends_with("are still on their way"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn forwarder_drops_its_sessions_at_their_limit() {
+        let senders = (0_u32..).flat_map(|kind| {
+            (0..SHARDS).map(move |number| ShardId { number, kind: kind.to_string().into() })
+        });
+        let idle = senders.flat_map(|sender| {
+            (0..SHARDS).map(move |receiver| MessageLink { receiver, sender: sender.clone() })
+        });
+        let session = |link| (link, LinkSession { epoch: 1, delivered: BTreeSet::new() });
+        let forwarder = MessageForwarder::default();
+        *forwarder.sessions.lock() = idle.take(SESSIONS_MAX).map(session).collect();
+
+        let store = MemoryStore::default();
+        let links = [fill_link(&store, "cart")];
+        forwarder.forward(&store, &links, &drop).await.unwrap();
+        assert!(forwarder.has_session(&links));
+        assert_eq!(forwarder.sessions.lock().len(), 1);
+    }
+}

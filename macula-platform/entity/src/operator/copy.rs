@@ -270,3 +270,24 @@ fn table_scans(store: &dyn EntityStore) -> Vec<RowScan<'_>> {
     let scan = |table| RowScan::of_prefix(store, table).page_rows(COMMIT_ROWS_MAX);
     rows::TABLES.into_iter().rev().map(scan).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Error, switch};
+    use crate::harness::{CALLER, ClusterSetup};
+    use crate::tests::cluster::AccountCluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn switch_without_the_voters_has_an_unknown_outcome() {
+        let setup = ClusterSetup { has_one_voter: true, ..ClusterSetup::default() };
+        let cluster = AccountCluster::start(1, setup).await;
+        let (marker, chosen) = cluster.caller.read_table().await.unwrap().marker.unwrap();
+        cluster.world.cut(CALLER);
+
+        let switched = switch(&cluster.caller.0.parts.kv, chosen, &marker).await;
+        assert!(
+            matches!(&switched, Err(Error::Unknown(why)) if why.contains("the last step")),
+            "{switched:?}"
+        );
+    }
+}

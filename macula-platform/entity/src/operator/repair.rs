@@ -271,3 +271,44 @@ fn shorten_record(record: &mut EntityRecord, wall_ms: u64) -> Result<(), Error> 
     let len = record.data_len() + record.replies_len();
     if len > RECORD_LEN_MAX { Err(too_long(len)) } else { Ok(()) }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::{
+        EntityAddress, EntityMessage, EntityRecord, EntityRepair, encode, rows, shorten_record,
+    };
+    use crate::limits::{SESSION_TTL, millis};
+    use crate::placement::table::COPY_KEY;
+    use crate::tests::cluster::AccountCluster;
+
+    #[tokio::test(start_paused = true)]
+    async fn repair_without_a_host_changes_nothing_if_a_copy_has_begun_meanwhile() {
+        let mut cluster = AccountCluster::of(1).await;
+        cluster.stop(11).await;
+        let address = EntityAddress::new("account", "a").unwrap();
+        let mut record = EntityRecord::default();
+        record.state = Some(encode(&0));
+        cluster.memory.rows.lock().insert(rows::state(&address), encode(&record));
+
+        let operator = &cluster.caller;
+        let earlier = operator.read_table().await.unwrap();
+        operator.0.parts.kv.put(COPY_KEY, "").await.unwrap();
+        let repair = operator.repair_unhosted(&earlier, &address, &EntityRepair::Delete);
+        assert_eq!(Box::pin(repair).await, Ok(None));
+        assert_eq!(cluster.memory.rows.lock()[&rows::state(&address)], encode(&record));
+    }
+
+    #[test]
+    fn repair_without_a_host_drops_the_history_of_a_deleted_entity_once_it_is_obsolete() {
+        let mut record = EntityRecord::default();
+        let message = EntityMessage { name: "Op".to_owned(), body: Bytes::new() };
+        record.next_message(message, 1);
+
+        shorten_record(&mut record, millis(SESSION_TTL)).unwrap();
+        assert_ne!(record, EntityRecord::default());
+        shorten_record(&mut record, millis(SESSION_TTL) + 1).unwrap();
+        assert_eq!(record, EntityRecord::default());
+    }
+}

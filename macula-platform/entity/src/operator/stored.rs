@@ -291,3 +291,44 @@ pub(super) async fn read_record(
     let row = store.get(rows::state(address)).await?;
     EntityRecord::decode(address, row.as_deref())
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::{
+        CRASHES_MAX, EntityAddress, EntityRecord, EntityWork, StoredEntity, StoredFailure,
+        WorkFailure, overdue, rows,
+    };
+    use crate::harness::MemoryStore;
+    use crate::rows::record::encode;
+
+    #[tokio::test(start_paused = true)]
+    async fn stored_entity_shows_only_the_calls_that_have_crashed() {
+        let crashed = WorkFailure { attempts: 3, crashes: CRASHES_MAX, ..WorkFailure::default() };
+        let running = WorkFailure { started_by: Some(1), ..WorkFailure::default() };
+        let mut record = EntityRecord::default();
+        record.failures.insert(EntityWork::Call("Pay".to_owned()), crashed);
+        record.failures.insert(EntityWork::Call("Read".to_owned()), running);
+        let address = EntityAddress::new("cart", "a").unwrap();
+        let store = MemoryStore::default();
+        store.rows.lock().insert(rows::state(&address), encode(&record));
+
+        let stored = StoredEntity::read(&store, &address).await.unwrap();
+        let shown =
+            StoredFailure { attempts: 3, error: String::new(), retry_ms: 0, is_set_aside: true };
+        assert_eq!(stored.crashed_calls, [("Pay".to_owned(), shown)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn page_of_overdue_entities_ends_within_its_count() {
+        let [after, first, second] = [0, 1, 2].map(|shard| {
+            let mut all = (0_u32..).map(|id| EntityAddress::new("cart", &id.to_string()).unwrap());
+            all.find(|address| address.shard_number() == shard).unwrap()
+        });
+        let store = MemoryStore::default();
+        store.rows.lock().extend([&first, &second].map(|it| (rows::due(it, 1), Bytes::new())));
+
+        assert_eq!(Vec::from_iter(overdue(&store, &after, 1).await.unwrap()), [first]);
+    }
+}

@@ -187,3 +187,83 @@ async fn run_pass(
 fn commit_of(epoch: u64, address: &EntityAddress, writes: Vec<RowWrite>) -> StoreCommit {
     StoreCommit { fences: vec![(rows::fence(address.shard()), epoch)], writes, is_deletion: true }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::{
+        EntityAddress, EntityStore, EntityStoreError, RowPage, SMALL_COMMIT_ROWS, StoreCommit,
+        UpkeepTask, rows, run_pass,
+    };
+    use crate::harness::MemoryStore;
+    use crate::rows::journal;
+    use crate::rows::record::inventory::JournalPhase;
+    use crate::store::StoreFuture;
+
+    /// Store that is too full for all but small commits.
+    #[derive(Debug, Default)]
+    struct NearlyFullStore(MemoryStore);
+
+    impl EntityStore for NearlyFullStore {
+        fn id(&self) -> StoreFuture<'_, String> {
+            self.0.id()
+        }
+
+        fn acquire(&self, fences: Vec<String>) -> StoreFuture<'_, u64> {
+            self.0.acquire(fences)
+        }
+
+        fn get(&self, key: String) -> StoreFuture<'_, Option<Bytes>> {
+            self.0.get(key)
+        }
+
+        fn range(&self, from: String, to: String, max: usize) -> StoreFuture<'_, RowPage> {
+            self.0.range(from, to, max)
+        }
+
+        fn commit(&self, commit: StoreCommit) -> StoreFuture<'_, ()> {
+            if commit.writes.len() > SMALL_COMMIT_ROWS {
+                return Box::pin(async { Err(EntityStoreError::Full("as planned".to_owned())) });
+            }
+            self.0.commit(commit)
+        }
+    }
+
+    /// Returns a store with a journal of ten rows that cannot be decoded, their entity, and the epoch of its shard.
+    async fn store_with_journal() -> (NearlyFullStore, EntityAddress, u64) {
+        let store = NearlyFullStore::default();
+        let address = EntityAddress::new("cart", "a").unwrap();
+        let prefix = rows::own_rows(&address) + journal::PREFIX;
+        store
+            .0
+            .rows
+            .lock()
+            .extend((0..10).map(|row| (format!("{prefix}{row}"), Bytes::from("junk"))));
+        let epoch = store.acquire(vec![rows::fence(address.shard())]).await.unwrap();
+        (store, address, epoch)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pass_goes_on_with_small_commits_in_a_full_store() {
+        let (store, address, epoch) = store_with_journal().await;
+        let task = UpkeepTask::Journal(JournalPhase::Incomplete);
+        assert_eq!(run_pass(&store, epoch, &address, task).await, Ok(()));
+        assert!(store.0.rows.lock().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pass_deletes_nothing_with_an_earlier_epoch_or_a_damaged_journal() {
+        let (store, address, epoch) = store_with_journal().await;
+        let task = UpkeepTask::Journal(JournalPhase::Incomplete);
+        assert_eq!(
+            run_pass(&store, epoch - 1, &address, task).await,
+            Err(EntityStoreError::Fenced)
+        );
+
+        let task = UpkeepTask::Journal(JournalPhase::Valid);
+        let error = run_pass(&store, epoch, &address, task).await.unwrap_err().to_string();
+        assert!(error.contains("a journal is damaged"), "{error}");
+        assert_eq!(store.0.rows.lock().len(), 10);
+    }
+}

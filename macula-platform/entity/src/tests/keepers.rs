@@ -1,19 +1,27 @@
 //! Deletions and calls that reach keepers without a host.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use bytes::Bytes;
+use macula_core::identity::NodeId;
+use macula_core::network::{BoxedFuture, CallerRights, RequestClient, RequestClientError};
 use macula_core::settings::{ms, secs};
 use macula_platform_raft::harness::until;
 use macula_platform_storage::harness::node;
 
 use super::account::{Account, AccountOp, Accounts, KIND, address, call, request};
-use super::cluster::AccountCluster;
+use super::cluster::{AccountCluster, CALLER};
 use super::log::take_log;
 use super::operators::assert_fails;
+use crate::operator::deletion::absent_keepers::answer_all;
 use crate::placement::keeper_notes::{KeeperNote, KeeperNotes};
 use crate::rows::record::{EntityRecord, encode};
+use crate::wire::{CallAttempt, EntityCallId, IDEMPOTENT_SERIAL, Request, Response};
 use crate::{
-    EncodedFollower, EntityAddress, EntityMessage, EntityRepair, Error, SYSTEM_KIND, SystemAccess,
-    UnhostedCall, rows,
+    ERASE_ITEMS_REQUEST, EncodedFollower, EntityAddress, EntityAddressInternals as _,
+    EntityMessage, EntityRepair, EntityRuntime, EntityRuntimeInternals as _, EntityRuntimeParts,
+    Error, FOLLOW_REQUEST, SYSTEM_KIND, SystemAccess, UnhostedCall, rows, service,
 };
 
 fn keeper(id: &str) -> EntityAddress {
@@ -32,6 +40,15 @@ impl AccountCluster {
     fn store_item(&self, to: &EntityAddress, from: &EntityAddress) {
         let item = EntityMessage { name: "item".to_owned(), body: encode(&0) };
         self.memory.rows.lock().insert(rows::message(to, 1, from), encode(&item));
+    }
+
+    fn store_erasure(&self, key: String) {
+        let erasure = EntityMessage { name: ERASE_ITEMS_REQUEST.to_owned(), body: encode(&0) };
+        self.memory.rows.lock().insert(key, encode(&erasure));
+    }
+
+    fn keys_with(&self, prefix: &str) -> Vec<String> {
+        self.memory.rows.lock().keys().filter(|key| key.starts_with(prefix)).cloned().collect()
     }
 
     async fn add_notes(&self, notes: &[KeeperNote]) {
@@ -210,4 +227,107 @@ async fn deletion_of_a_tenant_gives_up_on_an_entity_that_keeps_returning() {
     let restore = move |_: &_| memory.rows.lock().extend(stored.clone());
     let deleted = cluster.caller.delete_tenant("acme").on_progress(restore).await;
     assert_fails(deleted, Error::Unknown, "such as account/acme/a are created again and again");
+}
+
+#[tokio::test(start_paused = true)]
+async fn deletion_answers_for_an_absent_keeper_without_a_note() {
+    let cluster = AccountCluster::without_host().await;
+    cluster.store_record(&address("a"), &["gone"]);
+    assert_eq!(cluster.caller.delete(KIND, "a").await, Ok(1));
+    assert!(cluster.keys_with(&rows::inbox(&keeper("gone"))).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn answer_for_an_absent_keeper_names_a_failure_and_passes_over_a_damaged_request() {
+    let cluster = AccountCluster::without_host().await;
+    let gone = keeper("gone");
+    let damaged = rows::inbox(&gone) + "junk-account/b";
+    cluster.store_erasure(rows::message(&gone, 1, &address("a")));
+    cluster.store_erasure(damaged.clone());
+    let table = cluster.caller.read_table().await.unwrap();
+    let answer = || Box::pin(answer_all(&cluster.caller, &table, &gone));
+
+    cluster.setup.faults.lock().failing = "commit";
+    assert_fails(answer().await, Error::Unavailable, "commit is refused");
+    cluster.setup.faults.lock().failing = "";
+    assert_eq!(answer().await, Ok(()));
+
+    assert_eq!(cluster.keys_with(&rows::inbox(&gone)), [damaged]);
+    assert_eq!(cluster.keys_with(&rows::inbox(&address("a"))).len(), 1);
+    assert!(cluster.keys_with(&rows::inbox(&address("b"))).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn list_has_a_keeper_of_unknown_senders_and_none_that_only_deletions_ask() {
+    let cluster = AccountCluster::without_host().await;
+    cluster.store_record(&keeper("mail"), &[]);
+    cluster.store_item(&keeper("mail"), &EntityAddress::new("other", "a").unwrap());
+    cluster.store_erasure(rows::message(&keeper("gone"), 1, &address("a")));
+
+    let table = cluster.caller.read_table().await.unwrap();
+    cluster.caller.list_keepers(&table).await.unwrap();
+    let asked = cluster.caller.further_keepers(&address("a"), &table.keeper_notes);
+    assert_eq!(asked, [keeper("mail")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keeper_cannot_be_followed_with_a_request_that_its_kind_refuses() {
+    let cluster = AccountCluster::of(0).await;
+    let body = encode(&request("a", &AccountOp::Read).message);
+    let message = EntityMessage { name: FOLLOW_REQUEST.to_owned(), body };
+    let id = EntityCallId { client: 1, serial: IDEMPOTENT_SERIAL };
+    let follow = Request::Call(Box::new(CallAttempt::new(keeper("mail"), message, id)));
+
+    let response = Box::pin(service::request(&cluster.caller, node(CALLER), follow, secs(1))).await;
+    assert_eq!(response, Response::Refused(Error::Invalid("RefusedFollower".to_owned())));
+}
+
+/// Port of a node that lacks the right to all keepers.
+#[derive(Debug, Clone)]
+struct WithoutKeepers(Arc<dyn RequestClient>);
+
+impl RequestClient for WithoutKeepers {
+    fn call<'a>(
+        &'a self,
+        to: NodeId,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxedFuture<'a, Result<Bytes, RequestClientError>> {
+        self.0.call(to, request, timeout)
+    }
+
+    fn own_rights(&self) -> Option<Arc<dyn CallerRights>> {
+        Some(Arc::new(self.clone()))
+    }
+}
+
+impl CallerRights for WithoutKeepers {
+    fn has_part_rules(&self) -> bool {
+        true
+    }
+
+    fn check_part(&self, part: &str) -> Result<(), String> {
+        if part == EntityAddress::access_pattern(SYSTEM_KIND, "") {
+            return Err("no rule allows all keepers".to_owned());
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_the_right_to_all_keepers_answers_for_none_and_warns_once() {
+    take_log();
+    let cluster = AccountCluster::without_host().await;
+    cluster.store_record(&address("a"), &["gone"]);
+    let parts = cluster.further_node();
+    let port = Arc::new(WithoutKeepers(Arc::clone(&parts.port)));
+    let operator = EntityRuntime::new(EntityRuntimeParts { port, ..parts });
+
+    let deletion = operator.delete(KIND, "a").timeout(secs(2));
+    let subject = deletion.run_until_timeout().await.unwrap().waiting_for.unwrap();
+    assert!(subject.starts_with("AwaitedHost") && subject.contains("gone"), "{subject}");
+
+    let table = operator.read_table().await.unwrap();
+    assert_eq!(operator.list_keepers(&table).await, Ok(()));
+    assert_eq!(take_log().concat().matches("DeniedList").count(), 1);
 }

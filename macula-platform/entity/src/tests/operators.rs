@@ -15,6 +15,7 @@ use crate::limits::{PAGE_ROWS, RECORD_LEN_MAX};
 use crate::placement::table::COPY_KEY;
 use crate::rows::record::{EntityRecord, encode};
 use crate::wire::REPAIR_REQUEST;
+use crate::wire::repair::DROPS_MAX;
 use crate::{
     EntityClient, EntityMessage, EntityRepair, EntityRequest, EntityRuntimeInternals as _, Error,
     KindOptions, StoredEntryPage, read_entries, rows,
@@ -257,4 +258,31 @@ async fn commits_take_the_time_that_a_benchmark_sets() {
     let took = TokioClock.now() - began;
     assert!((ms(700)..secs(1)).contains(&took), "the call took {took:?}");
     assert_eq!(host.keeper_writes(), keeper_writes, "an account counts as a keeper");
+}
+
+#[tokio::test(start_paused = true)]
+async fn drop_of_many_messages_says_how_many_were_dropped_before_a_failure() {
+    let cluster = AccountCluster::without_host().await;
+    let a = address("a");
+    let key = |stamp| rows::message(&a, stamp, &address("b"));
+    let keys: Vec<_> = (0..=DROPS_MAX as u64).map(key).collect();
+    cluster.memory.rows.lock().extend(keys.iter().map(|key| (key.clone(), Bytes::new())));
+    let ids = keys.iter().map(|key| rows::message_id(key).to_owned()).collect();
+
+    // The reads before the second commit take longer than this wait needs to see the first one.
+    let fail = async {
+        until(|| !cluster.memory.rows.lock().contains_key(&keys[0])).await;
+        cluster.setup.faults.lock().failing = "commit";
+    };
+    let repair = Box::pin(cluster.caller.repair(&a, EntityRepair::DropMessages(ids)));
+    let (dropped, ()) = tokio::join!(repair, fail);
+    assert_fails(dropped, Error::Unknown, "64 messages were dropped, and then");
+    assert!(cluster.memory.rows.lock().contains_key(&keys[DROPS_MAX]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_a_deletion_refuses_an_invalid_id() {
+    let cluster = AccountCluster::of(0).await;
+    let refused = cluster.caller.delete(KIND, "").wait_only().await;
+    assert_fails(refused, Error::Invalid, "the id of an entity");
 }

@@ -598,4 +598,12 @@ mod tests {
             "{refused:?}"
         );
     }
+
+    #[test]
+    fn join_of_a_roster_whose_id_names_no_kind_needs_the_right_to_all_entities() {
+        let roster = EntityAddress::new("macula-presence", "acme/$ca").unwrap();
+        let join = EntityMessage { name: "Join".to_owned(), body: bytes::Bytes::new() };
+        let call = CallAttempt::new(roster, join, EntityCallId { client: 1, serial: 1 });
+        assert_eq!(super::joined_access_name(&call).as_deref(), Some("**"));
+    }
 }

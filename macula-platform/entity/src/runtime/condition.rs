@@ -167,3 +167,20 @@ impl HostCondition {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::settings::secs;
+
+    use super::HostCondition;
+
+    #[test]
+    fn slow_check_extends_the_allowed_silence_unless_it_has_met_an_outage() {
+        let lease_ttl = secs(2);
+        let mut condition = HostCondition::default();
+        condition.note_check(secs(4), lease_ttl);
+        assert_eq!(condition.silence_max(lease_ttl), lease_ttl);
+        condition.note_check(secs(3), lease_ttl);
+        assert_eq!(condition.silence_max(lease_ttl), secs(6));
+    }
+}

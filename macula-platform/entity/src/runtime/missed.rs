@@ -80,7 +80,7 @@ mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
     use macula_platform_storage::harness::node;
 
-    use super::{EntityAddress, MISSED_TTL, MissedNotices};
+    use super::{EntityAddress, MISSED_TTL, MissedNotices, WAITING_MAX};
 
     #[test]
     fn missed_notice_is_repeated_to_its_node_until_it_is_confirmed() {
@@ -101,5 +101,15 @@ mod tests {
 
         missed.expire(now + MISSED_TTL);
         assert!(missed.nodes.is_empty());
+    }
+
+    #[test]
+    fn missed_notices_of_a_node_are_dropped_beyond_their_limit() {
+        let now = TokioClock.now();
+        let address = |id: usize| EntityAddress::new("cart", &id.to_string()).unwrap();
+        let mut missed = MissedNotices::new(0);
+        missed.insert(now, node(1), (0..WAITING_MAX).map(address).collect());
+        missed.insert(now, node(1), vec![address(WAITING_MAX)]);
+        assert_eq!(missed.nodes[&node(1)].waiting.len(), WAITING_MAX);
     }
 }

@@ -362,10 +362,10 @@ async fn announce(parts: Arc<NatParts>) {
         }
         shared.membership.set_addresses(addresses);
 
+        // `parts` keeps both senders alive, so neither wait fails.
         tokio::select! {
             Ok(()) = reachability.changed() => {}
             Ok(()) = reserved.changed() => {}
-            else => return,
         }
     }
 }

@@ -165,10 +165,11 @@ impl Relay {
 
     /// Protects the connection to a relay, or ends the protection.
     pub(super) fn protect(&self, relay: NodeId, is_protected: bool) {
-        match self.pool() {
-            Some(pool) if is_protected => pool.protect(relay, ProtectReason::Relay),
-            Some(pool) => pool.release(relay, ProtectReason::Relay),
-            None => {}
+        let Some(pool) = self.pool() else { return };
+        if is_protected {
+            pool.protect(relay, ProtectReason::Relay);
+        } else {
+            pool.release(relay, ProtectReason::Relay);
         }
     }
 

@@ -186,19 +186,20 @@ impl RouteTable {
         known.used = now;
         known.silent_since = None;
 
+        let names_any = known.names_any();
         let position = known.relays.iter().position(|relay| relay.node == over);
-        let relay = position.and_then(|position| known.relays.get(position));
+        let relay = position.and_then(|position| known.relays.get_mut(position));
         // The datagram is not verified yet, so it selects no relay that the node's own record leaves out.
-        if !relay.is_some_and(|relay| relay.is_named) && known.names_any() {
+        if names_any && !relay.as_ref().is_some_and(|relay| relay.is_named) {
             return;
         }
 
+        if let Some(relay) = relay {
+            relay.avoided_until = None;
+        }
         match position {
             Some(position) => known.relays.swap(0, position),
             None => known.relays.insert(0, KnownRelay::new(over, false)),
-        }
-        if let Some(first) = known.relays.first_mut() {
-            first.avoided_until = None;
         }
         known.relays.truncate(RELAYS_MAX);
     }

@@ -304,14 +304,11 @@ impl ReservationTable {
         let (one, other) = pair;
         // Both nodes of a circuit have the same realm, which counts it once.
         let realm = self.nodes.get(&one).map(|usage| &usage.realm.authority);
-        if let Some(realm) = realm.and_then(|realm| self.realms.get_mut(realm)) {
-            realm.circuits -= 1;
-        }
+        let realm = realm.and_then(|realm| self.realms.get_mut(realm));
+        realm.expect("a realm with a circuit is stored").circuits -= 1;
 
         for node in [one, other] {
-            if let Some(usage) = self.nodes.get_mut(&node) {
-                usage.circuits -= 1;
-            }
+            self.nodes.get_mut(&node).expect("a node with a circuit is stored").circuits -= 1;
             self.remove_unused(node);
         }
     }

@@ -271,13 +271,14 @@ impl Traversal {
         }
 
         let is_initiator = self.is_initiator(peer);
-        let Some(pair) = self.pairs.get(&peer) else { return };
+        let refuses = self.refusal(now, peer).is_some();
+        let Some(pair) = self.pairs.get_mut(&peer) else { return };
         let offered =
             pair.attempt.as_ref().filter(|attempt| attempt.stage == AttemptStage::Offered);
         let offered = offered.map(|attempt| attempt.token);
 
         match signal {
-            Signal::Offer { .. } | Signal::Retry if self.refusal(now, peer).is_some() => {
+            Signal::Offer { .. } | Signal::Retry if refuses => {
                 self.signal(peer, Signal::Declined);
             }
             Signal::Offer { token, candidates, failures } if !is_initiator => {
@@ -297,11 +298,9 @@ impl Traversal {
             }
             Signal::Opened { token } if !is_initiator => self.continue_rounds(now, peer, token),
             Signal::Retry if is_initiator && !pair.is_dialling() => {
-                if let Some(pair) = self.pairs.get_mut(&peer) {
-                    // The addresses of the peer have changed.
-                    pair.failures = 0;
-                    self.schedule(now, peer);
-                }
+                // The addresses of the peer have changed.
+                pair.failures = 0;
+                self.schedule(now, peer);
             }
             Signal::Declined if offered.is_some() => self.fail(now, peer, RelayReason::Declined),
             Signal::Declined => self.set_reason(peer, RelayReason::Declined),
@@ -499,11 +498,8 @@ impl Traversal {
     ) {
         let is_initiator = self.is_initiator(peer);
         let attempt = self.pairs.get_mut(&peer).and_then(|pair| pair.attempt.as_mut());
-        let Some(attempt) = attempt
-            .filter(|attempt| attempt.token == token && attempt.stage == AttemptStage::Offered)
-        else {
-            return;
-        };
+        let attempt = attempt.expect("the caller has found or stored the attempt");
+        debug_assert_eq!((attempt.token, attempt.stage), (token, AttemptStage::Offered));
 
         // Many machines have the same addresses on the bridges of their containers.
         theirs.addresses.retain(|address| !self.own.local().contains(address));
@@ -555,9 +551,8 @@ impl Traversal {
     }
 
     pub(super) fn round_due(&mut self, now: Instant, peer: NodeId) {
-        let Some(attempt) = self.pairs.get_mut(&peer).and_then(|pair| pair.attempt.as_mut()) else {
-            return;
-        };
+        let attempt = self.pairs.get_mut(&peer).and_then(|pair| pair.attempt.as_mut());
+        let attempt = attempt.expect("the end of an attempt clears the timer of its rounds");
 
         let round = ROUNDS.get(attempt.round).copied();
         attempt.round += 1;

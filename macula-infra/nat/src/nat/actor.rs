@@ -317,7 +317,7 @@ fn send<T: Serialize>(link: Option<Arc<PeerConnection>>, kind: MessageKind, body
 async fn watch_interfaces(parts: Arc<NatParts>) {
     let shared = &parts.nat.0;
     let mut reported = None;
-    let watching = interfaces::watch(|interfaces, has_resumed| {
+    let watching = interfaces::watch(interfaces::read, |interfaces, has_resumed| {
         let addresses =
             interfaces.iter().filter_map(|interface| parts.sockets.address_at(interface.ip));
         let addresses: Vec<SocketAddr> = addresses.collect();

@@ -48,18 +48,28 @@ impl Config {
             });
         }
 
-        let features = [
-            ("port_mapping", "port-mapping", self.port_mapping, cfg!(feature = "port-mapping")),
-            ("mdns", "mdns", self.mdns, cfg!(feature = "mdns")),
-        ];
-        match features.into_iter().find(|(_, _, is_on, is_built)| *is_on && !is_built) {
-            Some((key, feature, ..)) => {
-                let legal = format!("false in this build: build with `--features {feature}`");
-                Err(InvalidValue { key, found: "true".to_owned(), legal })
-            }
-            None => Ok(()),
-        }
+        check_feature(
+            "port_mapping",
+            "port-mapping",
+            self.port_mapping,
+            cfg!(feature = "port-mapping"),
+        )?;
+        check_feature("mdns", "mdns", self.mdns, cfg!(feature = "mdns"))
     }
+}
+
+/// Refuses a setting that is on, if the build lacks its feature.
+fn check_feature(
+    key: &'static str,
+    feature: &str,
+    is_on: bool,
+    is_built: bool,
+) -> Result<(), InvalidValue> {
+    if is_on && !is_built {
+        let legal = format!("false in this build: build with `--features {feature}`");
+        return Err(InvalidValue { key, found: "true".to_owned(), legal });
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -55,8 +55,11 @@ pub(super) fn read() -> std::io::Result<Vec<InterfaceAddress>> {
         .collect())
 }
 
-/// Calls `on_reading` with the addresses, and with true after a suspend, until the future is dropped.
-pub(super) async fn watch(mut on_reading: impl FnMut(Vec<InterfaceAddress>, bool)) {
+/// Calls `on_reading` with the addresses from `read`, and with true after a suspend, until the future is dropped.
+pub(super) async fn watch(
+    mut read: impl FnMut() -> std::io::Result<Vec<InterfaceAddress>>,
+    mut on_reading: impl FnMut(Vec<InterfaceAddress>, bool),
+) {
     let mut read_at = TokioClock.since_epoch();
     loop {
         let before = std::mem::replace(&mut read_at, TokioClock.since_epoch());

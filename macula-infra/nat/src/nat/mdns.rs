@@ -9,6 +9,7 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use futures_util::{Stream, StreamExt as _, stream};
 use macula_core::backoff::exponential_delay;
+use macula_core::conditions::ConditionSet;
 use macula_core::identity::NodeId;
 use macula_infra_transport::contact::Contact;
 use mdns_sd::{ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
@@ -45,20 +46,26 @@ impl Drop for Daemon {
 /// Announces this node if it listens, and joins the announced nodes of its realm, until the future is dropped.
 pub(super) async fn discover(parts: Arc<NatParts>) {
     let services = LanServices::default();
-    let listening = async {
-        let mut has_warned = false;
-        while let Err(error) = listen(&parts, &services).await {
-            let reason = format!("discovery on the LAN has failed, and is tried again: {error}");
-            let remedy = "check that UDP port 5353 may be used, or set `nat.mdns = false`";
-            if !has_warned {
-                has_warned = true;
-                tracing::warn!("{reason}: {remedy}");
-            }
-            let _degraded = parts.conditions.degrade("nat", reason, remedy);
-            tokio::time::sleep(RETRY_MAX).await;
-        }
-    };
+    let listening = keep_listening(&parts.conditions, || listen(&parts, &services));
     tokio::join!(listening, repeat(&services, |contact| join(&parts, contact)));
+}
+
+/// Calls `listen` again after each failure. The node is degraded between the calls.
+async fn keep_listening<F: Future<Output = Result<(), mdns_sd::Error>>>(
+    conditions: &ConditionSet,
+    mut listen: impl FnMut() -> F,
+) {
+    let mut has_warned = false;
+    while let Err(error) = listen().await {
+        let reason = format!("discovery on the LAN has failed, and is tried again: {error}");
+        let remedy = "check that UDP port 5353 may be used, or set `nat.mdns = false`";
+        if !has_warned {
+            has_warned = true;
+            tracing::warn!("{reason}: {remedy}");
+        }
+        let _degraded = conditions.degrade("nat", reason, remedy);
+        tokio::time::sleep(RETRY_MAX).await;
+    }
 }
 
 /// Runs the library until it fails.

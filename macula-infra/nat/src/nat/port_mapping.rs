@@ -11,9 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use portmapper::{Client, Config};
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::actor::NatParts;
+use super::interfaces::InterfaceAddress;
 use super::proto::Input;
 
 /// Interval at which the router is asked again while there is no mapping.
@@ -42,7 +44,7 @@ pub(super) async fn maintain(parts: Arc<NatParts>) {
 
     let shared = &parts.nat.0;
     let mut reported = None;
-    let mut report = |address: Option<SocketAddrV4>| {
+    let report = |address: Option<SocketAddrV4>| {
         if reported != address {
             reported = address;
             tracing::info!(?address, "port mapping changed");
@@ -50,11 +52,20 @@ pub(super) async fn maintain(parts: Arc<NatParts>) {
         }
     };
 
-    let mut networks = shared.interfaces.subscribe();
+    keep_any(&clients, port, shared.interfaces.subscribe(), report).await;
+}
+
+/// Tries the protocols in turn, and begins again after a pause, or when the machine's networks change.
+async fn keep_any(
+    clients: &[Client],
+    port: NonZeroU16,
+    mut networks: watch::Receiver<Vec<InterfaceAddress>>,
+    mut report: impl FnMut(Option<SocketAddrV4>),
+) {
     let mut is_read = !networks.borrow_and_update().is_empty();
     loop {
         let mapping = async {
-            for client in &clients {
+            for client in clients {
                 keep(client, port, &mut report).await;
                 client.deactivate();
                 report(None);

@@ -61,11 +61,13 @@ pub(super) async fn watch(
     mut on_reading: impl FnMut(Vec<InterfaceAddress>, bool),
 ) {
     let mut read_at = TokioClock.since_epoch();
+    // Stays true until a reading succeeds, so that a failed one does not hide the suspend.
+    let mut has_resumed = false;
     loop {
         let before = std::mem::replace(&mut read_at, TokioClock.since_epoch());
-        let pause = read_at.saturating_sub(before);
+        has_resumed |= read_at.saturating_sub(before) >= SUSPEND_MIN;
         match read() {
-            Ok(addresses) => on_reading(addresses, pause >= SUSPEND_MIN),
+            Ok(addresses) => on_reading(addresses, std::mem::take(&mut has_resumed)),
             Err(error) => tracing::debug!(%error, "failed to read the network interfaces"),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -74,7 +76,13 @@ pub(super) async fn watch(
 
 #[cfg(test)]
 mod tests {
-    use super::InterfaceAddress;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use macula_core::clock::RuntimeClock;
+    use parking_lot::Mutex;
+
+    use super::{InterfaceAddress, POLL_INTERVAL, SUSPEND_MIN, watch};
 
     #[test]
     fn lan_is_the_private_network_of_an_interface() {
@@ -85,5 +93,28 @@ mod tests {
         assert!(shares("192.168.1.2", 24, "192.168.1.200") && shares("fd00::1", 64, "fd00::2"));
         assert!(!shares("192.168.1.2", 24, "192.168.2.2") && !shares("fd00::1", 64, "192.168.1.2"));
         assert!(!shares("192.0.2.1", 24, "192.0.2.2"), "a public network counts as a LAN");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn watch_reports_suspend_once_even_if_next_reading_fails() {
+        let wall_time = Arc::new(Mutex::new(Duration::ZERO));
+        let shown = Arc::clone(&wall_time);
+        let _clock = RuntimeClock::set(move |_system| *shown.lock());
+
+        let mut readings = 0;
+        let read = || {
+            readings += 1;
+            match readings {
+                1 => *wall_time.lock() += SUSPEND_MIN,
+                2 => return Err(std::io::Error::other("no interfaces")),
+                _ => {}
+            }
+            Ok(Vec::new())
+        };
+        let mut resumed = Vec::new();
+        let watching = watch(read, |_, has_resumed| resumed.push(has_resumed));
+        tokio::time::timeout(POLL_INTERVAL * 7 / 2, watching).await.unwrap_err();
+
+        assert_eq!(resumed, [false, true, false]);
     }
 }

@@ -74,7 +74,7 @@ fn check_feature(
 
 #[cfg(test)]
 mod tests {
-    use super::Config;
+    use super::{Config, check_feature};
 
     #[test]
     fn config_rejects_tcp_port_zero() {
@@ -83,6 +83,18 @@ mod tests {
         assert_eq!(
             error.to_string(),
             "tcp_ports is [443, 0], and has to be at most 8 ports from 1 to 65535"
+        );
+    }
+
+    #[test]
+    fn config_rejects_setting_only_if_it_is_on_without_its_feature() {
+        let check =
+            |is_on, is_built| check_feature("port_mapping", "port-mapping", is_on, is_built);
+        check(true, true).unwrap();
+        check(false, false).unwrap();
+        assert_eq!(
+            check(true, false).unwrap_err().to_string(),
+            "port_mapping is true, and has to be false in this build: build with `--features port-mapping`"
         );
     }
 }

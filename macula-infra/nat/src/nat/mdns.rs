@@ -203,4 +203,24 @@ mod tests {
         tokio::time::timeout(RETRY_MAX * 4, repeat(&services, join)).await.unwrap_err();
         assert_eq!(*times.lock(), [0, 1, 3, 7, 15, 31, 63, 123, 183]);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_discovery_degrades_node_until_next_attempt() {
+        let conditions = ConditionSet::default();
+        let failure = |text: &str| Err(mdns_sd::Error::Msg(text.to_owned()));
+        let mut results = [failure("first"), failure("second"), Ok(())].into_iter();
+        let next_result = || std::future::ready(results.next().unwrap());
+        let mut listening = std::pin::pin!(keep_listening(&conditions, next_result));
+
+        for text in ["first", "second"] {
+            tokio::time::timeout(RETRY_MAX * 3 / 4, &mut listening).await.unwrap_err();
+            let current = conditions.current(TokioClock.now());
+            let [condition] = &current[..] else { panic!("{current:?}") };
+            let reason = format!("discovery on the LAN has failed, and is tried again: {text}");
+            assert_eq!(condition.reason, reason);
+        }
+
+        listening.await;
+        assert_eq!(conditions.current(TokioClock.now()), []);
+    }
 }

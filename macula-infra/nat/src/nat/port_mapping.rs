@@ -110,3 +110,32 @@ async fn keep(client: &Client, port: NonZeroU16, mut report: impl FnMut(Option<S
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::num::NonZeroU16;
+    use std::pin::pin;
+
+    use tokio::sync::watch;
+    use tokio::time::timeout;
+
+    use super::{RETRY_INTERVAL, keep_any};
+
+    #[tokio::test(start_paused = true)]
+    async fn mapping_is_withdrawn_at_each_change_of_networks_but_not_at_first_reading() {
+        let (networks, watched) = watch::channel(Vec::new());
+        let reports = RefCell::new(Vec::new());
+        // There is no client, because a real one would ask the router of this machine.
+        let keeping =
+            keep_any(&[], NonZeroU16::MIN, watched, |address| reports.borrow_mut().push(address));
+        let mut keeping = pin!(keeping);
+
+        // Each wait outlasts a pause, so the knowledge of the first reading has to survive the retries.
+        for withdrawals in [0, 0, 1, 2] {
+            timeout(RETRY_INTERVAL * 3 / 2, &mut keeping).await.unwrap_err();
+            assert_eq!(*reports.borrow(), vec![None; withdrawals]);
+            networks.send_replace(Vec::new());
+        }
+    }
+}

@@ -369,3 +369,6 @@ async fn announce(parts: Arc<NatParts>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -301,3 +301,15 @@ fn late_inputs_about_an_ended_connection_or_check_change_nothing() {
 
     assert_eq!(deadline(&node), before);
 }
+
+#[test]
+fn attempt_continues_after_failed_dial_or_reflection_with_other_token() {
+    let (mut node, _) = offering(NatKind::Cone);
+    let reflected = Report::Reflected { token: Token(7), address: address(100, 2) };
+
+    assert_eq!(node.tell(Input::DialFailed(Token(7))), []);
+    assert_eq!(node.report(1, reflected), []);
+
+    assert_eq!(node.reachability().nat, NatKind::Cone);
+    assert_eq!(node.wait_for(is_end), (3_000, Output::Ended(Err(RelayReason::NoResponse))));
+}

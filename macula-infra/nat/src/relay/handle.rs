@@ -479,3 +479,29 @@ impl Drop for RelayLookup {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use macula_infra_transport::harness::node_id;
+    use macula_infra_transport::overlay::Datagram;
+
+    use super::WAITING_MAX;
+    use crate::tests::lone_node;
+
+    #[tokio::test]
+    async fn only_first_datagrams_wait_for_record_of_their_receiver() {
+        let (node, relay) = lone_node().await;
+        let receiver = node_id(2);
+        let datagram = |from| Datagram { node: receiver, from, to: 1, payload: Bytes::new() };
+        let sent: Vec<Datagram> = (0..100).map(datagram).collect();
+
+        // The look-up cannot end before this task yields.
+        for datagram in &sent {
+            relay.send_packet(datagram.clone());
+        }
+
+        assert_eq!(relay.0.waiting.lock()[&receiver], sent[..WAITING_MAX]);
+        node.root.stop().await;
+    }
+}

@@ -4,15 +4,17 @@ use macula_core::driver::InputQueue;
 use macula_core::wire::MessageKind;
 use macula_infra_peers::access::{Action, PermissionRule, RuleEffect, RuleSet};
 use macula_infra_peers::harness::linked;
-use macula_infra_transport::harness::{framed, node_id};
+use macula_infra_transport::harness::{completes, framed, node_id};
+use macula_infra_transport::lane::Lane;
 use macula_infra_transport::{EmptyBody, UNSUPPORTED, Unsupported};
 
-use super::{FIRST_KIND, NatConnection, RELAYING, REPORT, SIGNAL, WANTED};
-use crate::nat::wire::{Report, Signal, Token};
+use super::{FIRST_KIND, INTRODUCE, NatConnection, RELAYING, REPORT, SIGNAL, WANTED};
+use crate::nat::wire::{Introduce, Report, Signal, Token};
 use crate::relay::{self, server};
 use crate::tests::{lone_node, lone_node_with};
 
 const RESERVE: MessageKind = MessageKind(0x60);
+const RESERVED: MessageKind = MessageKind(0x61);
 const CARRY: MessageKind = MessageKind(0x63);
 
 #[tokio::test]
@@ -78,5 +80,22 @@ async fn nat_session_takes_notices_of_relays_only_from_nodes_that_may_relay() {
         peer.ping().await;
         assert_eq!((inbox.len(), nat.0.relays.lock().len()), (taken, taken), "peer {seed}");
     }
+    node.root.stop().await;
+}
+
+#[tokio::test]
+async fn relay_introduces_no_nodes_that_are_not_members() {
+    let gives = server::Config { serve: true, ..server::Config::default() };
+    let config = relay::Config { gives, ..relay::Config::default() };
+    let (node, _relay) = lone_node_with(config, RuleSet::default()).await;
+    let ((mut asker, _), (mut other, _)) = (linked(&node, 2).await, linked(&node, 3).await);
+
+    asker.send(INTRODUCE, &Introduce { node: node_id(3) }).await;
+    asker.ping().await;
+
+    // A notice would precede the response on its lane.
+    other.send(RESERVE, &EmptyBody {}).await;
+    let mut lane = other.lane(Lane::Relay).await;
+    assert_eq!(completes(lane.next()).await.unwrap().unwrap().kind, RESERVED);
     node.root.stop().await;
 }

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 use macula_core::driver::InputQueue;
 use macula_infra_peers::harness::linked;
 use macula_infra_transport::harness::{BarePeer, completes, message_of, node_id};
-use macula_infra_transport::{UNSUPPORTED, Unsupported};
+use macula_infra_transport::{EmptyBody, UNSUPPORTED, Unsupported};
 
 use super::*;
 use crate::relay::RelayInternals as _;
 use crate::relay::server::{Config, GRACE, ReservationTable};
 use crate::relay::wire::Reserve;
 use crate::tests::lone_node;
+
+const RELAYING: MessageKind = MessageKind(0x74);
 
 #[tokio::test]
 async fn reservation_is_denied_by_node_that_is_no_relay() {
@@ -92,5 +94,33 @@ async fn relay_is_avoided_after_a_refusal_unless_a_quota_was_the_cause() {
         let route = relay.0.routes.lock().way(now, target, &BTreeSet::new());
         assert_eq!(route.over.len(), relays, "{reason:?}");
     }
+    node.root.stop().await;
+}
+
+#[tokio::test]
+async fn reservation_manager_learns_of_relay_once_for_each_connection() {
+    let ((node, relay), inbox) = (lone_node().await, InputQueue::new(8));
+    let (mut peer, _link) = linked(&node, 2).await;
+    let _attached = relay.0.actor.attach(&inbox);
+    for _ in 0..2 {
+        peer.send(RELAYING, &EmptyBody {}).await;
+        peer.ping().await;
+        assert_eq!(inbox.len(), 1);
+    }
+    node.root.stop().await;
+}
+
+#[tokio::test]
+async fn relay_session_reports_unknown_kind_as_unsupported() {
+    let (node, _relay) = lone_node().await;
+    let (mut peer, link) = linked(&node, 2).await;
+    let session = link.session::<RelayConnection>(FIRST_KIND).unwrap();
+    let unknown = MessageKind(FIRST_KIND + 15);
+
+    let frame = Frame { kind: unknown, flags: HeaderFlags::default(), id: 7, body: Bytes::new() };
+    session.frame(&link, Lane::Relay, frame);
+
+    let notice: Unsupported = message_of(&mut peer.control, UNSUPPORTED).await;
+    assert_eq!(notice.kind, unknown.0);
     node.root.stop().await;
 }

@@ -122,11 +122,11 @@ impl ResolverCache {
             return entry.get(now, name, needed, &mut self.follow_budget);
         }
 
-        if self.names.len() >= NAMES_MAX {
-            let oldest = self.names.iter().min_by_key(|(_, entry)| entry.latest_at());
-            if let Some(oldest) = oldest.map(|(name, _)| Arc::clone(name)) {
-                self.names.remove(&oldest);
-            }
+        if self.names.len() >= NAMES_MAX
+            && let Some((oldest, _)) = self.names.iter().min_by_key(|(_, entry)| entry.latest_at())
+        {
+            let oldest = Arc::clone(oldest);
+            self.names.remove(&oldest);
         }
         let entry = self.names.entry(name.into()).or_insert_with(|| CachedName::new(now));
         entry.get(now, name, needed, &mut self.follow_budget)

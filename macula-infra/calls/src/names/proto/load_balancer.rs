@@ -433,11 +433,10 @@ fn evict_if_full<K: Ord + Clone, V>(
     key: &K,
     used: impl Fn(&V) -> Instant,
 ) {
-    if table.len() >= len_max && !table.contains_key(key) {
-        let oldest = table.iter().min_by_key(|(_, entry)| used(entry)).map(|(key, _)| key.clone());
-        if let Some(oldest) = oldest {
-            table.remove(&oldest);
-        }
+    let needs_eviction = table.len() >= len_max && !table.contains_key(key);
+    if needs_eviction && let Some((oldest, _)) = table.iter().min_by_key(|(_, entry)| used(entry)) {
+        let oldest = oldest.clone();
+        table.remove(&oldest);
     }
 }
 

@@ -161,7 +161,7 @@ mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
     use macula_core::identity::Keypair;
 
-    use super::{Context, inherited};
+    use super::{Context, inherited, nested_depth};
     use crate::remote::headers::{Headers, TRACEPARENT};
     use std::time::Duration;
 
@@ -189,5 +189,14 @@ mod tests {
         let caller = Keypair::from_seed([1; 32]).node_id();
         let context = Context::new(caller, TokioClock.now(), Headers::default());
         assert_eq!((context.is_draining(), context.draining().now_or_never()), (false, None));
+    }
+
+    #[tokio::test]
+    async fn call_from_handler_of_port_is_one_level_deeper() {
+        let caller = Keypair::from_seed([1; 32]).node_id();
+        let context =
+            Context::new(caller, TokioClock.now(), Headers::default()).in_service(2, None);
+        assert_eq!(nested_depth(), 0);
+        assert_eq!(context.scope(async { nested_depth() }).await, 3);
     }
 }

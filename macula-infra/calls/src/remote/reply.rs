@@ -474,3 +474,48 @@ where
         None => {}
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_infra_transport::harness::node_id;
+    use parking_lot::Mutex;
+
+    use super::*;
+
+    /// Sink that records the ends of requests.
+    #[derive(Default)]
+    struct RecordingSink(Mutex<Vec<Result<(), CallError>>>);
+
+    impl CallResponseSink for RecordingSink {
+        fn reply(&self, _id: u64, _response: &dyn Encodes) -> Result<(), CallError> {
+            self.0.lock().push(Ok(()));
+            Ok(())
+        }
+
+        fn fail(&self, _id: u64, error: &CallError) {
+            self.0.lock().push(Err(error.clone()));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn response_to_failed_call_does_not_reach_caller() {
+        let (sink, timeout) = (Arc::new(RecordingSink::default()), Duration::from_secs(1));
+        let call = Arc::new(InboundCall::new(InboundCallParts {
+            id: 1,
+            caller: node_id(2),
+            peer: None,
+            timeout,
+            deadline: TokioClock.now() + timeout,
+            headers: Headers::default(),
+            depth: 0,
+            cancellation: CallCancellation::default(),
+            sink: Arc::<RecordingSink>::clone(&sink),
+        }));
+
+        call.fail(&CallError::RemotePanic);
+        let sent = ReplyTo::<u8>::remote(call).send(7);
+
+        assert_eq!(sent, Err(CallError::Interrupted(Interruption::Dropped)));
+        assert_eq!(*sink.0.lock(), [Err(CallError::RemotePanic)]);
+    }
+}

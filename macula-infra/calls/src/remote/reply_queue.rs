@@ -169,4 +169,12 @@ mod tests {
         }
         assert_eq!(queue.push(frame(0, 0)), ReplyEnqueueResult::Full);
     }
+
+    #[test]
+    fn reply_queue_without_frames_keeps_its_counts_after_pop() {
+        let queue = ReplyQueue::new(100);
+        queue.reserve(100);
+        queue.pop();
+        assert!(queue.is_empty() && queue.is_high());
+    }
 }

@@ -331,3 +331,24 @@ impl ConnectionHandler for Calls {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_infra_peers::harness::{PoolNode, linked};
+    use macula_infra_transport::{CloseCode, Closed};
+
+    use super::lost;
+    use crate::remote::{CallError, Interruption};
+
+    #[tokio::test]
+    async fn lost_request_names_end_of_its_connection_once_that_is_known() {
+        let node = PoolNode::start(1).await;
+        let (_peer, link) = linked(&node, 2).await;
+        let lost_by = |reason| CallError::Interrupted(Interruption::ConnectionLost(reason));
+        assert_eq!(lost(&link), lost_by("the connection is closing".to_owned()));
+
+        link.close(CloseCode::Protocol);
+        assert_eq!(lost(&link), lost_by(Closed::Here(CloseCode::Protocol).to_string()));
+        node.root.stop().await;
+    }
+}

@@ -189,3 +189,15 @@ fn resolver_cache_expires_nodes_that_later_lookups_do_not_find() {
     assert_eq!(ask(&mut cache, now + TTL - ms(1), "a", &[]).0, [node(1)]);
     assert_eq!(ask(&mut cache, now + TTL, "a", &[]).0, []);
 }
+
+#[test]
+fn resolver_cache_forgets_node_only_for_named_entry() {
+    let (mut cache, now) = cache();
+    let nodes = vec![node(1)];
+    ask(&mut cache, now, "a", &nodes);
+
+    cache.forget("b", id(1));
+
+    assert_eq!(cache.names.len(), 1);
+    assert_eq!(ask(&mut cache, now, "a", &[]), (nodes, false));
+}

@@ -70,3 +70,15 @@ fn blocked_runtime_delays_no_timeout_of_another_and_leaves_no_queue_after_its_en
     time_out().unwrap_err();
     assert!(requests.lock().queues.is_empty());
 }
+
+#[test]
+fn timer_of_runtime_without_queue_expires_no_caller_of_another() {
+    let requests = PendingRequests::new();
+    let (calling, other) = (paused_runtime(), paused_runtime());
+    let (_, mut waiting) = calling.block_on(async { call(&requests, secs(1)) });
+
+    let expired = requests.lock().expire(other.handle().id(), TokioClock.now() + secs(60));
+
+    assert_eq!((expired.callers.len(), expired.next_at), (0, None));
+    assert_eq!(waiting.try_recv(), Err(TryRecvError::Empty));
+}

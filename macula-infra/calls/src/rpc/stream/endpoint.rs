@@ -501,3 +501,6 @@ impl StreamEndpoint {
         self.side.lock().end().is_some()
     }
 }
+
+#[cfg(test)]
+mod tests;

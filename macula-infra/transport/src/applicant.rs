@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use crate::application::{MESSAGE_LEN_MAX, RESPONSE_TIMEOUT};
 use crate::application::{REQUEST_TIMEOUT, read_message, write_message};
-use crate::close::{CloseCode, Closed};
+use crate::close::CloseCode;
 use crate::config::Config;
 use crate::endpoint::{Endpoint, TcpFallback, dial_error};
 use crate::error::DialError;
@@ -63,10 +63,7 @@ async fn start_endpoint(
     credentials: &Credentials,
     address: SocketAddr,
 ) -> Result<Endpoint, DialError> {
-    let unreachable = |error| {
-        let closed = Closed::Other(format!("cannot start QUIC: {error}"));
-        DialError::Unreachable { address, closed }
-    };
+    let unreachable = |error| DialError::cannot_start(address, error);
     let config = Config { listen: Vec::new(), ..Config::default() };
     let sockets = Sockets::bind(&config).map_err(unreachable)?;
     sockets.enable_tunnels(TunnelConfig { accepts: false, ports: Vec::new() });

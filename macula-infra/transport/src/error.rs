@@ -1,5 +1,6 @@
 //! Errors of endpoints and dials.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -98,4 +99,12 @@ pub enum DialError {
     /// The endpoint is down, and will be back.
     #[error("the endpoint of this node is restarting")]
     Down,
+}
+
+impl DialError {
+    /// Returns the error of a dial for which this node cannot start its own side of QUIC.
+    pub(super) fn cannot_start(address: SocketAddr, error: impl Display) -> Self {
+        let closed = Closed::Other(format!("cannot start QUIC: {error}"));
+        Self::Unreachable { address, closed }
+    }
 }

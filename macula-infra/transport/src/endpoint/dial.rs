@@ -71,10 +71,8 @@ impl OutgoingDial<'_> {
         // number under which the verifier leaves its refusal for `connect_error`.
         let number = shared.me.credentials.next_dial();
         let name = DialName { number, expected }.encode();
-        let dialler = self.binding.dialler().map_err(|error| {
-            let closed = Closed::Other(format!("cannot start QUIC: {error}"));
-            DialError::Unreachable { address, closed }
-        })?;
+        let dialler =
+            self.binding.dialler().map_err(|error| DialError::cannot_start(address, error))?;
 
         let mut attempt =
             dialler.client.connect(Connect::new(self.to).with_server_name(name.as_str()));

@@ -226,10 +226,9 @@ impl PlainActor for EndpointActor {
 
 /// Notifies the actor when one of its tasks has ended for any reason.
 async fn report_first_end(mut tasks: JoinSet<&'static str>, actor: ActorRef<EndpointFailed>) {
-    let task = match tasks.join_next().await {
-        Some(Ok(task)) => task.to_owned(),
-        Some(Err(panicked)) => panicked.to_string(),
-        None => return,
+    let task = match tasks.join_next().await.expect("an endpoint has tasks") {
+        Ok(task) => task.to_owned(),
+        Err(panicked) => panicked.to_string(),
     };
     // An actor that has already ended needs no message.
     drop(actor.send_message(EndpointFailed(task)));
@@ -249,10 +248,8 @@ async fn watch_trust(slot: EndpointSlot, credentials: Credentials) {
             let wait = next.saturating_sub(credentials.now()).min(CHECK_INTERVAL_MAX);
             tokio::select! {
                 biased;
-                changed = changes.changed() => match changed {
-                    Ok(()) => break,
-                    Err(_closed) => return,
-                },
+                // The credentials own the sender, so the channel stays open.
+                Ok(()) = changes.changed() => break,
                 () = slot.0.added.notified() => {
                     next = next.min(reverify(&slot.newly_watched(), false, &credentials));
                 }

@@ -52,7 +52,7 @@ macro_rules! forward {
 }
 
 impl CongestionController for PathCongestion {
-    /// Only BBR has some.
+    /// Only BBR has some. All paths of a connection have the same algorithm.
     type PacketInfo = Option<<BbrState as CongestionController>::PacketInfo>;
 
     fn congestion_window(&self) -> u32 {
@@ -108,13 +108,12 @@ impl CongestionController for PathCongestion {
         at: Timestamp,
         publisher: &mut Pub,
     ) {
-        match (self, newest) {
-            (Self::Cubic(state), _) => state.on_ack(sent, bytes, (), rtt, random, at, publisher),
-            (Self::Bbr(state), Some(newest)) => {
+        match self {
+            Self::Cubic(state) => state.on_ack(sent, bytes, (), rtt, random, at, publisher),
+            Self::Bbr(state) => {
+                let newest = newest.expect("BBR has the information of each sent packet");
                 state.on_ack(sent, bytes, newest, rtt, random, at, publisher);
             }
-            // BBR has the information of each packet that it has sent.
-            (Self::Bbr(_), None) => {}
         }
     }
 
@@ -128,11 +127,12 @@ impl CongestionController for PathCongestion {
         at: Timestamp,
         publisher: &mut Pub,
     ) {
-        match (self, packet) {
-            (Self::Cubic(state), _) => {
+        match self {
+            Self::Cubic(state) => {
                 state.on_packet_lost(bytes, (), is_persistent, is_new_burst, random, at, publisher);
             }
-            (Self::Bbr(state), Some(packet)) => {
+            Self::Bbr(state) => {
+                let packet = packet.expect("BBR has the information of each sent packet");
                 state.on_packet_lost(
                     bytes,
                     packet,
@@ -143,7 +143,6 @@ impl CongestionController for PathCongestion {
                     publisher,
                 );
             }
-            (Self::Bbr(_), None) => {}
         }
     }
 

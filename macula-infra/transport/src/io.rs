@@ -56,12 +56,13 @@ impl quic_io::Provider for DatagramIo {
 
     fn start<E: Endpoint<PathHandle = DatagramPath>>(
         self,
-        mut endpoint: E,
+        endpoint: E,
     ) -> io::Result<SocketAddress> {
+        let mut endpoint = shared_loop::YieldingEndpoint(endpoint);
         endpoint.set_mtu_config(self.mtu);
         let local = self.socket.local()?;
         let event_loop = QuicEventLoop {
-            endpoint: shared_loop::YieldingEndpoint(endpoint),
+            endpoint,
             clock: TaskClock::default(),
             rx: Receiving { socket: Arc::clone(&self.socket), local, buffer: Vec::new() },
             tx: Sending::new(self.socket, self.mtu.max_mtu().into()),

@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::datagram_queue::DatagramQueue;
 use super::datagrams::{DatagramAddresses, DatagramSocket, OnDatagram, Segments};
@@ -61,7 +61,8 @@ struct TunnelTable {
 #[derive(Debug)]
 struct TunnelEntry {
     unsent: mpsc::Sender<(Instant, Vec<u8>)>,
-    ended: CancellationToken,
+    /// Cancels its token when the entry is removed.
+    ended: DropGuard,
 }
 
 /// Tunnel in the table, until it is dropped.
@@ -85,13 +86,14 @@ impl Tunnels {
             return None;
         }
         let (sender, unsent) = mpsc::channel(UNSENT_MAX);
-        open.insert(address, TunnelEntry { unsent: sender, ended: CancellationToken::new() });
+        let ended = CancellationToken::new().drop_guard();
+        open.insert(address, TunnelEntry { unsent: sender, ended });
         Some(Tunnel { tunnels: self.clone(), address, unsent })
     }
 
     /// Waits until the tunnel with an address has ended.
     pub(super) async fn ended(&self, address: SocketAddr) {
-        let ended = self.0.open.lock().get(&address).map(|entry| entry.ended.clone());
+        let ended = self.0.open.lock().get(&address).map(|entry| entry.ended.token().clone());
         if let Some(ended) = ended {
             ended.cancelled().await;
         }
@@ -114,10 +116,9 @@ impl Tunnel {
 
 impl Drop for Tunnel {
     fn drop(&mut self) {
+        // The entry is dropped after the lock is released.
         let entry = self.tunnels.0.open.lock().remove(&self.address);
-        if let Some(entry) = entry {
-            entry.ended.cancel();
-        }
+        drop(entry);
     }
 }
 

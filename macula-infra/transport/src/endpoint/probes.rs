@@ -58,9 +58,9 @@ impl ProbeSockets<'_> {
     /// Lets an address dial a socket for a while, even if the node does not listen there.
     pub fn invite(self, socket: SocketId, address: SocketAddr) {
         let Some(binding) = self.binding(socket) else { return };
-        if let Some(socket) = binding.udp_socket() {
-            socket.invite(address);
-        }
+        let Some(socket) = binding.udp_socket() else { return };
+
+        socket.invite(address);
         if let Err(error) = binding.accept() {
             tracing::warn!(%error, "failed to accept connections on a socket for hole punching");
         }

@@ -319,13 +319,11 @@ fn parse(der: &[u8]) -> Result<CertificateRevocationList<'_>, ListRefusal> {
     if der.len() > LIST_LEN_MAX {
         return Err(malformed(format!("it has more than {LIST_LEN_MAX} bytes")));
     }
-    // This parser is the stricter one: it refuses partial lists, and unknown critical extensions.
+    // This parser is the stricter one: it refuses trailing bytes, partial lists, and unknown critical extensions.
     webpki::BorrowedCertRevocationList::from_der(der).map_err(malformed)?;
 
-    match CertificateRevocationList::from_der(der).map_err(malformed)? {
-        ([], list) => Ok(list),
-        (_trailing, _) => Err(malformed("other bytes follow it")),
-    }
+    let (_rest, list) = CertificateRevocationList::from_der(der).map_err(malformed)?;
+    Ok(list)
 }
 
 /// Verifies that an authority of the realm has made an issuer.

@@ -171,3 +171,6 @@ impl CongestionController for PathCongestion {
         forward!(self, state => state.send_quantum())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -189,8 +189,9 @@ fn poll_turn(cx: &Context<'_>) -> Poll<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
     use std::future::poll_fn;
-    use std::sync::mpsc::sync_channel;
+    use std::sync::mpsc::{SyncSender, sync_channel};
 
     use tokio::sync::oneshot;
 
@@ -212,5 +213,47 @@ mod tests {
         assert!(turns.try_iter().eq(0..TURNS_MAX));
         completes(task).await.unwrap();
         assert!(turns.try_iter().eq(TURNS_MAX..100));
+    }
+
+    #[tokio::test]
+    async fn task_ends_after_its_loop_has_ended_in_the_turn_of_a_sender() {
+        let (write, written) = oneshot::channel();
+        let (end, mut ended) = oneshot::channel();
+        let task = spawn(Box::pin(async move {
+            written.await.unwrap();
+            end.send(()).unwrap();
+        }));
+        tokio::task::yield_now().await;
+
+        send_here(|| write.send(())).unwrap();
+
+        assert_eq!(ended.try_recv(), Ok(()), "the sender has not run the loop");
+        completes(task).await.unwrap();
+    }
+
+    /// Call that writes when it is dropped.
+    struct OpenCall(SyncSender<()>);
+
+    impl Drop for OpenCall {
+        fn drop(&mut self) {
+            send_here(|| self.0.try_send(())).unwrap();
+        }
+    }
+
+    #[test]
+    fn write_runs_while_its_thread_ends() {
+        thread_local! {
+            static CALL: RefCell<Option<OpenCall>> = const { RefCell::new(None) };
+        }
+        let (write, written) = sync_channel(1);
+
+        // On Linux, a thread drops its values in the reverse order of their first use. So the call outlives `WOKEN`.
+        let thread = std::thread::spawn(move || {
+            CALL.set(Some(OpenCall(write)));
+            send_here(|| ());
+        });
+        thread.join().unwrap();
+
+        assert_eq!(written.recv(), Ok(()));
     }
 }

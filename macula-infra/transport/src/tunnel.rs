@@ -215,3 +215,23 @@ pub(super) async fn accept(
     minimise_delay(&stream)?;
     acceptor.accept(stream).await.map(Into::into)
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::clock::{Clock as _, TokioClock};
+    use tokio::sync::mpsc;
+
+    use super::write;
+
+    #[tokio::test]
+    async fn writer_ends_after_last_packet_of_closed_queue() {
+        let (sender, mut unsent) = mpsc::channel(1);
+        sender.try_send((TokioClock.now(), b"last".to_vec())).unwrap();
+        drop(sender);
+        let mut written = Vec::<u8>::new();
+
+        write(&mut written, &mut unsent).await.unwrap();
+
+        assert_eq!(written, b"last");
+    }
+}

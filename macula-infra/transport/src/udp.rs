@@ -187,8 +187,9 @@ mod tests {
     use std::net::UdpSocket;
 
     use futures_util::FutureExt as _;
+    use test_needs::needs;
 
-    use super::{DatagramSocket as _, RECEIVED_AT_ONCE, SystemSocket};
+    use super::{DatagramSocket as _, RECEIVED_AT_ONCE, SystemSocket, Transmit};
     use crate::harness::completes;
 
     #[tokio::test]
@@ -212,5 +213,24 @@ mod tests {
                 assert!(readable().now_or_never().is_none(), "the socket counts as readable");
             }
         }
+    }
+
+    #[needs(linux)]
+    #[tokio::test]
+    async fn socket_keeps_offload_after_single_datagram_with_invalid_address() {
+        let socket = SystemSocket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap();
+        let segments_max = socket.segments_max();
+        let transmit = Transmit {
+            destination: ([127, 0, 0, 1], 0).into(),
+            ecn: None,
+            contents: b"lost",
+            segment_size: Some(4),
+            src_ip: None,
+        };
+
+        let error = socket.transmit(&transmit).unwrap_err();
+
+        assert_eq!(error.kind(), std::io::ErrorKind::InvalidInput);
+        assert_eq!(socket.segments_max(), segments_max);
     }
 }

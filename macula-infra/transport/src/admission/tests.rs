@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use macula_core::clock::{Clock as _, TokioClock};
+use s2n_quic::provider::address_token::{Context, Format as _};
 use s2n_quic::provider::endpoint_limits::{ConnectionAttempt, Limiter as _, Outcome};
+use s2n_quic_core::connection::{LocalId, PeerId};
 use s2n_quic_core::event::IntoEvent as _;
 use s2n_quic_core::time::{Clock as _, NoopClock};
 use test_needs::needs;
@@ -16,9 +18,10 @@ use tokio::task::JoinSet;
 
 use super::{
     ADDRESSES_MAX, CLEANUP_INTERVAL, ConnectionCounters, ConnectionLimiter, HandshakeAttempt,
-    HandshakeGuard, InitialPacketDecision, ListenerAdmission, Network,
+    HandshakeGuard, InitialPacketDecision, ListenerAdmission, Network, Tokens,
 };
 use crate::harness::{authority, credentials};
+use crate::simulated::QuicRandom;
 use crate::{AdmissionLimits, Config, Endpoint, IncomingConnection, LocalNode, Sockets, overlay};
 
 const VICTIM: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1));
@@ -46,6 +49,19 @@ fn limiter_drops_first_packets_from_ports_of_other_services() {
     }
     // A NAT may select the port of mDNS, so that port only has a rate limit.
     assert_eq!((0..100).filter(|_| decide(5_353) == Outcome::allow()).count(), 10);
+}
+
+#[test]
+fn listener_issues_no_token_for_later_connections() {
+    let mut tokens = Tokens::new(ListenerAdmission::new(counters(256)));
+    let address = SocketAddr::new(VICTIM, 7_400).into();
+    let peer_id = PeerId::try_from_bytes(&[1; 8]).unwrap();
+    let local_id = LocalId::try_from_bytes(&[2; 8]).unwrap();
+    let mut random = QuicRandom::default();
+    let mut context = Context::new(&address, &peer_id, &mut random);
+    let mut token = [0; Tokens::TOKEN_LEN];
+
+    assert_eq!(tokens.generate_new_token(&mut context, &local_id, &mut token), None);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Sockets that are full or broken.
 
+use std::time::Duration;
+
 use futures_util::FutureExt as _;
 use macula_core::identity::Keypair;
 use parking_lot::Mutex;
@@ -35,6 +37,37 @@ impl DatagramSocket for CongestedSocket {
     }
 }
 
+/// Message that writes no byte, and reports no error.
+struct EmptyMessage(DatagramPath);
+
+impl tx::Message for EmptyMessage {
+    type Handle = DatagramPath;
+
+    fn path_handle(&self) -> &DatagramPath {
+        &self.0
+    }
+
+    fn ecn(&mut self) -> ExplicitCongestionNotification {
+        ExplicitCongestionNotification::default()
+    }
+
+    fn delay(&mut self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn ipv6_flow_label(&mut self) -> u32 {
+        0
+    }
+
+    fn can_gso(&self, _: usize, _: usize) -> bool {
+        true
+    }
+
+    fn write_payload(&mut self, _: tx::PayloadBuffer<'_>, _: usize) -> Result<usize, tx::Error> {
+        Ok(0)
+    }
+}
+
 fn shared(socket: CongestedSocket) -> Arc<SharedSocket> {
     SharedSocket::new(Box::new(socket), IdKey::new(&Keypair::from_seed([1; 32])), true)
 }
@@ -52,6 +85,28 @@ fn send_queue_repeats_packet_until_socket_takes_it() {
     assert_eq!(std::future::poll_fn(|cx| sending.poll_ready(cx)).now_or_never(), Some(Ok(())));
     sending.push((path, b"two")).unwrap();
     assert_eq!(*socket.0.lock(), [b"one", b"one", b"one", b"two"]);
+}
+
+#[test]
+fn send_queue_refuses_empty_packet() {
+    let socket = CongestedSocket::default();
+    let remote = SocketAddress::from(socket.local().unwrap());
+    let mut sending = Sending::new(Arc::new(socket.clone()), 1_500);
+
+    let pushed = sending.push(EmptyMessage(DatagramPath::from_remote_address(remote.into())));
+    sending.flush();
+
+    assert_eq!(pushed.err(), Some(tx::Error::EmptyPayload));
+    assert!(socket.0.lock().is_empty(), "an empty datagram was sent");
+}
+
+#[test]
+fn receive_queue_counts_as_filled_without_reading_its_socket() {
+    let socket = Arc::new(CongestedSocket::default());
+    let local = socket.local().unwrap();
+    let receiving = Receiving { socket, local, buffer: Vec::new() };
+
+    assert!(!rx::Queue::is_empty(&receiving));
 }
 
 #[test]

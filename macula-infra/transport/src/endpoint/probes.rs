@@ -128,3 +128,6 @@ impl ProbeSockets<'_> {
         lasting.or_else(|| self.0.0.temporary.lock().get(&socket).cloned())
     }
 }
+
+#[cfg(test)]
+mod tests;

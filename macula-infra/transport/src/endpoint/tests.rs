@@ -6,7 +6,7 @@ use tokio::net::UdpSocket;
 
 use super::INCOMING_MAX;
 use crate::harness::{completes, endpoint, local_node, node_id};
-use crate::{Closed, DialError, EndpointParts, EndpointSlot};
+use crate::{CloseCode, Closed, DialError, EndpointParts, EndpointSlot};
 
 #[tokio::test]
 async fn endpoint_is_busy_while_accept_queue_is_full() {
@@ -18,6 +18,22 @@ async fn endpoint_is_busy_while_accept_queue_is_full() {
     drop(queued);
     let _connection = dialler.dial(address, None).await.unwrap();
     assert_eq!(incoming.recv().await.unwrap().opener.node, node_id(2));
+}
+
+#[tokio::test]
+async fn endpoint_closes_connection_as_unread_if_accept_queue_is_closed() {
+    let ((acceptor, incoming), (dialler, _)) = (endpoint(1, 1).await, endpoint(2, 1).await);
+    drop(incoming);
+
+    // The close may overtake the welcome.
+    match dialler.dial(acceptor.listening()[0], None).await {
+        Ok(connection) => {
+            let (_peer, mut streams, _control, _control_out) = connection.into_parts();
+            let closed = completes(streams.next()).await.unwrap_err();
+            assert_eq!(closed, Closed::There(CloseCode::Unread));
+        }
+        Err(error) => assert!(matches!(error, DialError::Busy { .. }), "{error}"),
+    }
 }
 
 #[tokio::test]

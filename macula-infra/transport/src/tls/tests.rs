@@ -14,6 +14,7 @@ use super::{
 };
 use crate::Side;
 use crate::harness::{authority, credentials, node_id};
+use crate::tests::TestLog;
 
 const NOW: Duration = Duration::from_secs(1_800_000_000);
 
@@ -208,4 +209,65 @@ fn replacement_must_keep_the_highest_number_of_an_issuing_authority() {
         "{refused:?}"
     );
     assert_eq!(replace(&[5]), Ok(()));
+}
+
+fn realm_with_list(der: Vec<u8>) -> RealmAuthorities {
+    let authorities = vec![authority().certificate().clone()];
+    RealmAuthorities { authorities, revocation_lists: vec![der] }
+}
+
+/// Returns a list that the authority of the realm has not signed.
+fn list_of_site() -> Vec<u8> {
+    let valid = Validity::from_now(NOW, DAY);
+    let site = Authority::with_key("site", Keypair::from_seed([98; 32]), valid).unwrap();
+    list_of(&site, &[], 1).der.to_vec()
+}
+
+/// Changes the last byte of the first occurrence of an element.
+fn patched(mut der: Vec<u8>, element: &[u8], last: u8) -> Vec<u8> {
+    let start = der.windows(element.len()).position(|bytes| bytes == element).unwrap();
+    der[start + element.len() - 1] = last;
+    der
+}
+
+#[test]
+fn credentials_log_list_of_issuing_authority() {
+    let log = TestLog::install();
+    let trust = Trust::Realm(realm_with_list(list_of_site()));
+
+    Credentials::new(&own(1), trust, Enforcement::Enforce, || NOW).unwrap();
+
+    let text = log.take();
+    assert!(text.contains("list that no authority of the realm has signed"), "{text}");
+}
+
+#[test]
+fn configured_list_of_version_1_is_malformed() {
+    // The version is the first integer, and counts from 0.
+    let realm = realm_with_list(patched(list_of_site(), &[0x02, 1, 1], 0));
+
+    let why = webpki::Error::UnsupportedCrlVersion.to_string();
+    assert_eq!(lists::check(&realm), Err(UnusableList::Malformed { index: 1, why }));
+}
+
+#[test]
+fn list_without_key_identifier_is_known_by_name_of_its_issuer() {
+    let have_keys = |der: Vec<u8>| -> Vec<bool> {
+        let issuers = lists::of_issuing_authorities(&realm_with_list(der));
+        issuers.into_keys().map(|(_name, key)| key.is_some()).collect()
+    };
+    // The extension with the identifier is 2.5.29.35, and 2.5.29.127 is an unknown one.
+    let extension = [0x06, 3, 0x55, 29, 35];
+
+    assert_eq!(have_keys(list_of_site()), [true]);
+    assert_eq!(have_keys(patched(list_of_site(), &extension, 127)), [false]);
+}
+
+#[test]
+fn unreadable_list_does_not_replace_that_of_an_authority() {
+    let old = realm_with_list(list_of(&authority(), &[], 1).der.to_vec());
+
+    let refused = lists::check_replacement(&old, &realm_with_list(b"no list".to_vec()));
+
+    assert!(matches!(refused, Err(UnusableList::Older { found: None, .. })), "{refused:?}");
 }

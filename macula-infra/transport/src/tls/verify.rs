@@ -334,4 +334,10 @@ mod tests {
         let expected = PeerVerifyError::NotYetValid { not_before: 20, now: 10 };
         assert_eq!(refusal(&future, &fields), expected);
     }
+
+    #[test]
+    fn refusal_names_authority_that_is_used_as_node() {
+        let fields = authority().certificate().parse().unwrap();
+        assert_eq!(refusal(&webpki::Error::CaUsedAsEndEntity, &fields), PeerVerifyError::Authority);
+    }
 }

@@ -11,9 +11,10 @@ use rustls::{
     ClientConfig, ClientConnection, Connection, DigitallySignedStruct, HandshakeKind, NamedGroup,
     ServerConfig, ServerConnection,
 };
+use rustls_pki_types::{ServerName, UnixTime};
 
 use super::{CertificateDer, DialName, PeerVerifyError, client_config, server_config, tls_error};
-use crate::harness::{authority, credentials};
+use crate::harness::{NOW, authority, credentials};
 
 /// Passes all that one side has to send to the other.
 fn transfer(from: &mut Connection, to: &mut Connection) {
@@ -111,4 +112,17 @@ fn verifier_refuses_tls_1_2_and_the_proof_for_an_unreadable_certificate() {
         unreadable.unwrap_err().to_string(),
         tls_error(PeerVerifyError::NoProof).to_string()
     );
+}
+
+#[test]
+fn verifier_refuses_untrusted_peer_under_name_of_no_dial() {
+    let (verifier, _provider) = super::verifier(&credentials(&authority(), 1));
+    let leaf = CertificateDer::from(authority().certificate().der().to_vec());
+    let name = ServerName::try_from("localhost").unwrap();
+
+    let verified =
+        verifier.verify_server_cert(&leaf, &[], &name, &[], UnixTime::since_unix_epoch(NOW));
+
+    let expected = tls_error(PeerVerifyError::Authority);
+    assert_eq!(verified.unwrap_err().to_string(), expected.to_string());
 }

@@ -161,15 +161,12 @@ impl Handler for Publish {
                     Ok(PublishResult { subscribers: 0, delivered: None, uncertainty })
                 }
             },
-            PublishOutcome::WouldBlock => Err(pubsub.uncertainty(&topic).map_or_else(
-                || {
-                    RequestFailure::new(
-                        ErrorCode::Overloaded,
-                        "the publish queue is full: try again later",
-                    )
-                },
-                |uncertainty| undelivered_error(uncertainty, false),
-            )),
+            PublishOutcome::WouldBlock => {
+                // The publish has waited for capacity, so its subscribers were unknown. The search may have ended since.
+                let uncertainty =
+                    pubsub.uncertainty(&topic).unwrap_or(SubscriberUncertainty::Unsearched);
+                Err(undelivered_error(uncertainty, false))
+            }
         }
     }
 

@@ -111,12 +111,15 @@ pub(super) async fn send(
     let port = call.node.mesh.port_client(PORT);
     let response = port.call(to, request.into(), RESPONSE_TIMEOUT).await;
     let response = response.map_err(|error| unanswered(call, to, error))?;
+    decode_response(to, &response)
+}
 
-    match serde_json::from_slice(&response) {
+fn decode_response(from: NodeId, response: &[u8]) -> Result<AdminResponse, RequestFailure> {
+    match serde_json::from_slice(response) {
         Ok(ForwardedResponse::Ok(json)) => Ok(AdminResponse { json, shortfall: None }),
         Ok(ForwardedResponse::Failed { code, message }) => Err(RequestFailure::new(code, message)),
         Err(error) => {
-            let reason = format!("cannot decode the response of {}: {error}", to.short());
+            let reason = format!("cannot decode the response of {}: {error}", from.short());
             Err(RequestFailure::new(ErrorCode::Unknown, reason))
         }
     }
@@ -128,15 +131,7 @@ fn unanswered(call: &AdminCall<'_>, node: NodeId, error: RequestClientError) -> 
     let name = membership.names().get(&node).map_or_else(|| node.short(), ToString::to_string);
 
     let (code, reason) = match error {
-        RequestClientError::NotServed(_) => match membership.version_of(node) {
-            Some(release) if *release != *env!("CARGO_PKG_VERSION") => (
-                ErrorCode::Unsupported,
-                format!(
-                    "runs Macula {release}, and only 0.5.0 or later shows itself to other nodes: open its own console, or upgrade it"
-                ),
-            ),
-            _ => (ErrorCode::Unavailable, "is starting or stopping: try again later".to_owned()),
-        },
+        RequestClientError::NotServed(_) => not_served(membership.version_of(node).as_deref()),
         RequestClientError::Forbidden(reason) => (
             ErrorCode::Forbidden,
             format!(
@@ -153,6 +148,19 @@ fn unanswered(call: &AdminCall<'_>, node: NodeId, error: RequestClientError) -> 
         error => (ErrorCode::Unavailable, format!("has sent {error}")),
     };
     RequestFailure::new(code, format!("the node {name} {reason}"))
+}
+
+/// Explains why a node with this release does not serve the port.
+fn not_served(release: Option<&str>) -> (ErrorCode, String) {
+    match release {
+        Some(release) if release != env!("CARGO_PKG_VERSION") => (
+            ErrorCode::Unsupported,
+            format!(
+                "runs Macula {release}, and only 0.5.0 or later shows itself to other nodes: open its own console, or upgrade it"
+            ),
+        ),
+        _ => (ErrorCode::Unavailable, "is starting or stopping: try again later".to_owned()),
+    }
 }
 
 impl RequestHandler for AdminPort {

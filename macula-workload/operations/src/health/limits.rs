@@ -157,14 +157,15 @@ fn unreachable(check: &HealthCheck) -> Option<NodeFinding> {
     let names = check.mesh.membership().names();
 
     let name = |node: &NodeId| names.get(node).map_or_else(|| node.short(), ToString::to_string);
-    let named: Vec<String> = nodes.iter().take(NAMED_MAX).map(name).collect();
-    let more = if nodes.len() > NAMED_MAX {
-        format!(" and {} more", nodes.len() - NAMED_MAX)
-    } else {
-        String::new()
-    };
-    let reason = format!("the node cannot connect to {}{more}", named.join(", "));
+    let reason = format!("the node cannot connect to {}", short_list(nodes.iter().map(name)));
     (!nodes.is_empty()).then(|| NodeFinding::new(Kind::MembersUnreachable, reason))
+}
+
+/// Lists the first [`NAMED_MAX`] names, and counts the others.
+fn short_list(names: impl ExactSizeIterator<Item = String>) -> String {
+    let others = names.len().saturating_sub(NAMED_MAX);
+    let named = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    if others == 0 { named } else { format!("{named} and {others} more") }
 }
 
 /// Returns the states that are a finding if they last, each with whether it holds now.

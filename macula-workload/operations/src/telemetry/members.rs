@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use macula_core::identity::NodeId;
 use macula_infra::membership::{Event, Membership};
+use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 /// Nodes that the log has reported as members.
@@ -35,9 +36,14 @@ impl ReportedNodes {
 /// `Node::run_until_signal` does this. A program that waits in another way can spawn
 /// this future.
 pub async fn log_members(membership: Membership) {
-    let mut reported = ReportedNodes::default();
     // The subscription starts before the first read, so that no change is missed.
-    let mut events = membership.events();
+    let events = membership.events();
+    log_changes(membership, events).await;
+}
+
+/// Logs the present members, and then the changes until the events end.
+async fn log_changes(membership: Membership, mut events: Receiver<Event>) {
+    let mut reported = ReportedNodes::default();
     catch_up(&mut reported, &membership);
     loop {
         match events.recv().await {

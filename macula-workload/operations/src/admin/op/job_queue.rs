@@ -179,10 +179,7 @@ impl Handler for QueueUnset {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let (queue, _) = open(call.node, &self.queue).await?;
         queue.unset(&self.option).await?;
-        let status = queue
-            .status()
-            .await
-            .map_err(|error| Error::Unknown(format!("the option was unset, and then: {error}")))?;
+        let status = status_after(&queue, "the option was unset").await?;
         Ok(status.into())
     }
 }
@@ -224,11 +221,14 @@ impl Handler for QueueRebuild {
     async fn handle(self, call: &mut AdminCall<'_>) -> Result<Self::Response, RequestFailure> {
         let queue = reachable(call.node, &self.queue).await?;
         let deleted = queue.rebuild().await.map_err(failure_of)?;
-        let status = queue.status().await.map_err(|error| {
-            Error::Unknown(format!("{deleted} rows were deleted, and then: {error}"))
-        })?;
+        let status = status_after(&queue, &format!("{deleted} rows were deleted")).await?;
         Ok(RebuiltQueue { queue: self.queue, deleted, paused: status.is_paused })
     }
+}
+
+/// Returns the status of a queue after a change. An error names the change, because that stays in effect.
+async fn status_after(queue: &QueueRef, change: &str) -> Result<QueueStatus, Error> {
+    queue.status().await.map_err(|error| Error::Unknown(format!("{change}, and then: {error}")))
 }
 
 /// Returns a queue that exists, with its status.

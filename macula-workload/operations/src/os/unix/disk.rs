@@ -28,9 +28,13 @@ pub(crate) fn temporary_file(folder: &Path, name: &str) -> io::Result<File> {
         }
     }
 
-    let path = folder.join(name);
+    unlinked_file(&folder.join(name))
+}
+
+/// Creates a file, and removes its name.
+fn unlinked_file(path: &Path) -> io::Result<File> {
     let file =
-        create_file(File::options().write(true).create(true).truncate(true), &path, PRIVATE_MODE)?;
+        create_file(File::options().write(true).create(true).truncate(true), path, PRIVATE_MODE)?;
     // A file that stays is used again.
     drop(std::fs::remove_file(path));
     Ok(file)

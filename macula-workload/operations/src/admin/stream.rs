@@ -172,3 +172,34 @@ pub(super) fn invalid_event_id(id: &str) -> RequestFailure {
         shortened(id)
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admin::AdminLimits;
+
+    struct PreparedItems(std::vec::IntoIter<StreamItem<u64>>);
+
+    impl EventSource for PreparedItems {
+        type Event = u64;
+
+        fn next_item(
+            &mut self,
+        ) -> impl Future<Output = Option<Result<StreamItem<u64>, RequestFailure>>> + Send {
+            std::future::ready(self.0.next().map(Ok))
+        }
+    }
+
+    #[tokio::test]
+    async fn stream_omits_notices_unless_the_client_asks_for_them() {
+        let defaults = macula_workload::Config::default().endpoint;
+        let limits = AdminLimits::new(defaults.connections_max, defaults.streams_max);
+        let permit = limits.socket_stream(false).unwrap();
+        let items = vec![StreamItem::progress(1), StreamItem::gap("slow"), StreamItem::event(&7)];
+        let source = PreparedItems(items.into_iter());
+
+        let (_first, events) =
+            Resumption::new(None, false).begin(StreamItem::event(&()), None, source, permit);
+        assert_eq!(events.collect::<Vec<_>>().await, [Ok(json!(7))]);
+    }
+}

@@ -3,6 +3,7 @@
 mod calls;
 mod crdt;
 mod jobs;
+mod realm;
 mod revocation;
 mod store;
 mod topics;

@@ -4,6 +4,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use test_needs::needs;
@@ -11,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
 use super::{CLIENTS_MAX, LINE_LEN_MAX, Listener, QUEUED_MAX, RequestQueue, State, listen, serve};
-use crate::tests::until;
+use crate::tests::{context_of, until};
 
 /// A folder that goes with its test.
 struct Folder(PathBuf);
@@ -209,4 +210,17 @@ async fn admin_socket_ends_a_stream_at_its_end_or_first_failure() {
         client.read_to_string(&mut lines).await.unwrap();
         assert_eq!(lines, expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn admin_socket_counts_request_that_a_full_queue_refuses() {
+    let node = macula_workload::Node::start().await.unwrap();
+    let context = OnceLock::from(context_of(&node));
+    let queue = RequestQueue::new();
+    let _queued = queue.queued.try_acquire_many(QUEUED_MAX.try_into().unwrap()).unwrap();
+
+    let (mut client, server) = UnixStream::pair().unwrap();
+    client.write_all(b"{\"command\":\"dht_table\"}\n").await.unwrap();
+    serve(server, &context, (), &queue).await.unwrap();
+    assert_eq!(context.get().unwrap().limits.refusals().load(Ordering::Relaxed), 1);
 }

@@ -84,3 +84,22 @@ fn forwarded_request_fails_with_the_code_and_the_reason_of_the_other_node() -> t
         Ok(())
     })
 }
+
+#[test]
+fn forwarded_request_has_an_unknown_outcome_if_its_response_is_invalid() {
+    let node = macula_core::identity::Keypair::from_seed([1; 32]).node_id();
+    let failure = decode_response(node, b"{\"maybe\":1}").err().unwrap();
+    assert_contains(&failure.message, &format!("cannot decode the response of {}", node.short()));
+    assert_eq!(failure.code, ErrorCode::Unknown);
+}
+
+#[test]
+fn missing_admin_port_is_unsupported_only_in_another_release() {
+    let (code, reason) = not_served(Some("0.4.0"));
+    assert_contains(reason, "runs Macula 0.4.0");
+    assert_eq!(code, ErrorCode::Unsupported);
+
+    for release in [None, Some(env!("CARGO_PKG_VERSION"))] {
+        assert_eq!(not_served(release).0, ErrorCode::Unavailable);
+    }
+}

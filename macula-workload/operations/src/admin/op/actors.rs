@@ -195,3 +195,28 @@ fn flatten(
     }
     failing + usize::from(is_failing)
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::ListedActor;
+
+    #[tokio::test]
+    async fn actor_ranks_by_the_time_of_its_handler() {
+        let node = macula_workload::Node::start().await.unwrap();
+        for (busy_ms, rank) in [(Some(70), 70), (None, 0)] {
+            let load = json!({
+                "mailbox_len": 1, "mailbox_capacity": 2, "messages": 3, "messages_per_s": 4.0, "busy_ms": busy_ms,
+            });
+            let actor = ListedActor {
+                node: node.snapshot().await,
+                load: Some(serde_json::from_value(load).unwrap()),
+                entity: None,
+                descendants: 0,
+                descendants_failing: 0,
+            };
+            assert_eq!(actor.rank("busy"), rank);
+        }
+    }
+}

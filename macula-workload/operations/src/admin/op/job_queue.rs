@@ -273,3 +273,26 @@ fn failure_of(error: Error) -> RequestFailure {
         error => error.into(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Error, ErrorCode, failure_of, status_after};
+    use crate::tests::node_with;
+
+    #[tokio::test(start_paused = true)]
+    async fn queue_change_without_status_is_reported_as_made() {
+        let node = node_with("consensus.role = 'client'").await;
+        let status = status_after(&node.jobs().queue("mail"), "3 rows were deleted").await;
+        let Err(Error::Unknown(reason)) = &status else { panic!("{status:?}") };
+        assert!(reason.starts_with("3 rows were deleted, and then: "), "{reason}");
+    }
+
+    #[test]
+    fn queue_is_not_found_only_after_an_invalid_request() {
+        assert_eq!(failure_of(Error::Invalid("no queue".to_owned())).code, ErrorCode::NotFound);
+        assert_eq!(
+            failure_of(Error::Unavailable("no host".to_owned())).code,
+            ErrorCode::Unavailable
+        );
+    }
+}

@@ -10,7 +10,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef};
 use serde_json::json;
 
 use super::{NodeContext, ask, assert_fails, call, respond};
-use crate::tests::{context_of, until};
+use crate::tests::{assert_contains, context_of, in_own_process, log_line, until};
 
 struct Starter;
 
@@ -105,4 +105,38 @@ async fn actor_list_sorts_by_restarts_and_keeps_the_order_of_equal_actors() {
         let fields = json!({ "path": "workload", "sort": sort });
         assert_eq!(ask(&node, "actor_list", fields).await.unwrap()["actors"][0]["path"], first);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn kill_reports_a_restart_while_the_supervisor_waits_for_its_own() {
+    let node = Node::start().await.unwrap();
+    let minute = std::time::Duration::from_secs(60);
+    let job = Worker::task("job", pending::<Result<(), String>>).unwrap();
+    let team = Supervisor::new("team").unwrap().intensity(0, minute).child(job);
+    node.spawn_supervisor(team.backoff(Backoff::exponential(minute, minute))).await.unwrap();
+
+    let answer = ask(&node, "kill_actor", json!({ "path": "workload/team/job" })).await.unwrap();
+    assert_eq!(answer["outcome"], "restarting");
+}
+
+#[tokio::test(start_paused = true)]
+async fn scheduled_kill_follows_its_response() {
+    let node = Node::start().await.unwrap();
+    let tier = node.supervisor("infrastructure").unwrap();
+    let has_restarted =
+        async || tier.which_child("telemetry").await.is_ok_and(|child| child.incarnation > 1);
+
+    ask(&node, "kill_actor", json!({ "path": "infrastructure/telemetry" })).await.unwrap();
+    assert!(!has_restarted().await, "the kill has preceded the response");
+    until(has_restarted).await;
+}
+
+#[test]
+fn scheduled_kill_logs_its_failure() {
+    in_own_process(&[], async || {
+        let node = Node::start().await.unwrap();
+        node.supervisor("infrastructure").unwrap().terminate_child("telemetry").await.unwrap();
+        ask(&node, "kill_actor", json!({ "path": "infrastructure/telemetry" })).await.unwrap();
+        assert_contains(log_line("failed to kill an actor").await, "nothing was killed");
+    });
 }

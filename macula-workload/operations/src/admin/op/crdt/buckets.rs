@@ -134,7 +134,7 @@ impl Drop for TemporaryBucket {
 
 #[cfg(test)]
 mod tests {
-    use super::{Error, bucket_of};
+    use super::{Error, TemporaryBucket, bucket_of, is_held};
 
     #[test]
     fn bucket_is_the_first_segment_of_a_key_with_a_slash() {
@@ -142,5 +142,14 @@ mod tests {
         for key in ["data", "/a"] {
             assert_eq!(bucket_of(key), Err(Error::NoBucket { key: key.into() }));
         }
+    }
+
+    #[tokio::test]
+    async fn temporary_bucket_stays_held_after_a_drop_without_a_runtime() {
+        let node = macula_workload::Node::start().await.unwrap();
+        node.crdt().open("data").await.unwrap();
+        let bucket = TemporaryBucket { crdts: node.crdt().clone(), bucket: "data".to_owned() };
+        std::thread::spawn(move || drop(bucket)).join().unwrap();
+        assert!(is_held(node.crdt(), "data"));
     }
 }

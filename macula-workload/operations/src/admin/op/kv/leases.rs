@@ -206,6 +206,7 @@ async fn leases_of_keys(kv: &Kv) -> Result<LeaseListPage, RequestFailure> {
 mod tests {
     use std::time::Duration;
 
+    use macula_platform::kv::limits::PAGE_MAX;
     use macula_platform::kv::put_with_ttl_if;
     use serde_json::json;
 
@@ -220,5 +221,18 @@ mod tests {
         let leases = json!([{ "lease": lease, "keys": ["leased"] }]);
         let expected = json!({ "leases": leases, "has_more": false, "complete": false });
         assert_eq!(json!(super::leases_of_keys(kv).await.unwrap()), expected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_list_without_a_maximum_joins_all_pages() {
+        let node = macula_workload::Node::start().await.unwrap();
+        for _ in 0..=PAGE_MAX {
+            node.kv().grant(Duration::from_secs(600)).await.unwrap();
+        }
+
+        let list = crate::admin::tests::ask(&node, "kv_leases", json!({})).await.unwrap();
+        let leases = list["leases"].as_array().unwrap();
+        assert_eq!(leases.iter().filter(|lease| lease["ttl_ms"] == 600_000).count(), PAGE_MAX + 1);
+        assert_eq!(list["has_more"], false);
     }
 }

@@ -150,4 +150,22 @@ mod tests {
             assert_eq!(watchdog_limit(), None);
         });
     }
+
+    #[cfg(unix)]
+    #[test]
+    fn watchdog_gets_no_notification_without_a_time_limit() {
+        in_own_process(&[("WATCHDOG_USEC", "0")], async || {
+            let folder = crate::tests::TestFolder::new();
+            let path = folder.0.join("notify");
+            let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+            systemd.set_nonblocking(true).unwrap();
+            let socket = super::NotifySocket::at(path.as_os_str()).unwrap();
+            let manager = super::ServiceManager { socket };
+
+            let node = macula_workload::Node::start().await.unwrap();
+            manager.feed_watchdog(&crate::tests::context_of(&node).health).await;
+            let error = systemd.recv(&mut [0; 64]).unwrap_err();
+            assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
+        });
+    }
 }

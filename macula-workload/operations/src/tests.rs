@@ -48,3 +48,7 @@ pub(crate) fn context_of(node: &Node) -> NodeContext {
         started_at: parts.started_at,
     }
 }
+
+/// Environment in which Linux refuses each new thread, because its stack of 2^60 bytes exceeds the address space. The test
+/// then runs on the main thread.
+pub(crate) const NO_THREADS: &[(&str, &str)] = &[("RUST_MIN_STACK", "1152921504606846976")];

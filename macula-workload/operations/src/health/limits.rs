@@ -260,7 +260,7 @@ fn has_few_files_left() -> bool {
 mod tests {
     use macula_core::clock::{Clock as _, TokioClock};
 
-    use super::{DHT_EVICTION_WINDOW, LastGrowth, SampleHistory};
+    use super::{DHT_EVICTION_WINDOW, LastGrowth, SampleHistory, short_list};
 
     #[test]
     fn one_eviction_is_a_finding_for_some_minutes() {
@@ -283,5 +283,12 @@ mod tests {
         let counts = [900, 900, 900, 900, 900, 901, 902, 902, 903, 903, 903];
         let found = counts.map(|count| u8::from(history.grows(count)));
         assert_eq!(found, [0, 0, 0, 0, 0, 0, 0, 0, 1, 1, 0]);
+    }
+
+    #[test]
+    fn finding_names_five_members_and_counts_the_others() {
+        let list = |count: usize| short_list((0..count).map(|number| number.to_string()));
+        assert_eq!(list(5), "0, 1, 2, 3, 4");
+        assert_eq!(list(7), "0, 1, 2, 3, 4 and 2 more");
     }
 }

@@ -71,3 +71,22 @@ pub(super) fn record_queue(name: &str, queue: &QueueStatus, backlog_s: u64, bloc
     ::metrics::gauge!(QUEUE_LIMIT, "queue" => name.to_owned()).set(queue.bytes_max as f64);
     ::metrics::gauge!(QUEUE_PAUSED, "queue" => name.to_owned()).set(u8::from(queue.is_paused));
 }
+
+#[cfg(test)]
+mod tests {
+    use metrics_exporter_prometheus::PrometheusBuilder;
+
+    use super::{QueueStatus, record_queue};
+
+    #[test]
+    fn queue_gauges_omit_a_count_of_delayed_jobs_that_is_unknown() {
+        let mut queue = QueueStatus::default();
+        queue.delayed = 3;
+        queue.retrying = Some(1);
+
+        let recorder = PrometheusBuilder::new().build_recorder();
+        ::metrics::with_local_recorder(&recorder, || record_queue("mail", &queue, 0, 0));
+        let text = recorder.handle().render();
+        assert!(text.contains("\"retrying\"") && !text.contains("\"scheduled\""), "{text}");
+    }
+}

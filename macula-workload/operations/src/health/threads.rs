@@ -65,3 +65,21 @@ pub fn check_thread_limit(workers: usize) -> io::Result<()> {
         io::Error::new(error.kind(), format!("the system refuses {count} more threads ({error}): {remedy}"))
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use test_needs::needs;
+
+    use super::check_thread_limit;
+    use crate::tests::{NO_THREADS, assert_contains, in_own_process};
+
+    #[needs(linux)]
+    #[test]
+    fn thread_check_names_the_remedy_if_the_system_refuses_threads() {
+        in_own_process(NO_THREADS, async || {
+            let error = check_thread_limit(2).unwrap_err();
+            assert_contains(&error, "the system refuses 10 more threads");
+            assert_contains(&error, "raise the limit on threads");
+        });
+    }
+}

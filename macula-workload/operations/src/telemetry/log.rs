@@ -538,4 +538,18 @@ mod tests {
         let queued: Vec<_> = queue.try_iter().collect();
         assert!(matches!(&queued[..], [super::LogEntry::Line(line)] if line == b"first"));
     }
+
+    #[test]
+    fn log_flush_gives_up_at_a_full_queue_and_stays_behind_its_lines() {
+        use std::io::Write as _;
+
+        let (lines, queue) = super::sync_channel(1);
+        let mut writer = super::LineWriter::new(lines);
+        writer.write_all(b"first").unwrap();
+        assert!(!writer.wait_written());
+
+        drop(writer);
+        let queued: Vec<_> = queue.iter().collect();
+        assert!(matches!(&queued[..], [super::LogEntry::Line(_), super::LogEntry::End(_)]));
+    }
 }

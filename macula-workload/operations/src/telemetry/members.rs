@@ -92,6 +92,7 @@ mod tests {
     use macula_infra::membership::DepartureKind;
 
     use super::*;
+    use crate::tests::{in_own_process, logged};
 
     #[test]
     fn member_log_reports_each_joined_node_once() {
@@ -113,5 +114,22 @@ mod tests {
         }));
         assert!(reported.is_new(&Event::Returned { node: node(1), life: 2 }));
         assert!(!reported.is_new(&Event::Updated { node: node(1), life: 2 }));
+    }
+
+    #[test]
+    fn member_log_reports_missed_events_and_ends_with_the_last_one() {
+        in_own_process(&[], async || {
+            let own = macula_workload::Node::start().await.unwrap();
+            let node = Keypair::from_seed([1; 32]).node_id();
+            let (sender, events) = tokio::sync::broadcast::channel(1);
+            for life in 1..=3 {
+                sender.send(Event::Joined { node, life }).unwrap();
+            }
+            drop(sender);
+
+            log_changes(own.mesh().membership().clone(), events).await;
+            assert_eq!(logged("missed membership events lost=2").len(), 1);
+            assert_eq!(logged(&format!("member joined node={node}")).len(), 1);
+        });
     }
 }

@@ -50,4 +50,14 @@ mod tests {
         let error = temporary_file(&folder.0.join("missing"), "probe").unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::NotFound);
     }
+
+    #[test]
+    fn unlinked_file_is_writable_and_leaves_no_name() {
+        let folder = crate::tests::TestFolder::new();
+        let left_by_crash = folder.write("probe", "old");
+        let mut file = unlinked_file(&left_by_crash).unwrap();
+        io::Write::write_all(&mut file, b"a").unwrap();
+        assert_eq!(file.metadata().unwrap().len(), 1);
+        assert!(!left_by_crash.exists());
+    }
 }

@@ -101,3 +101,40 @@ fn read_end(path: &Path, len_max: u64) -> io::Result<Vec<u8>> {
     file.take(len_max).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use test_needs::needs;
+
+    use super::*;
+    use crate::tests::{NO_THREADS, TestFolder, in_own_process, logged};
+
+    #[needs(linux)]
+    #[test]
+    fn history_has_no_files_if_the_system_refuses_a_thread() {
+        in_own_process(NO_THREADS, async || {
+            let folder = TestFolder::new();
+            assert!(HistoryFiles::open(folder.0.clone()).is_none());
+            assert_eq!(logged("the history is only in memory").len(), 1);
+        });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn history_file_omits_entries_beyond_its_rate() {
+        let folder = TestFolder::new();
+        let files = HistoryFiles::open(folder.0.clone()).unwrap();
+        let mut budget = TokenBucket::full(TokioClock.now(), LINE_RATE);
+        while budget.take(TokioClock.now(), LINE_RATE, 1).is_ok() {}
+        files.budgets.lock().insert(HistoryFile::Log, budget);
+
+        files.append(HistoryFile::Log, &1);
+        tokio::time::advance(std::time::Duration::from_secs(2)).await;
+        files.append(HistoryFile::Log, &2);
+
+        // The writer has a thread of its own, so the wait needs real time.
+        tokio::time::resume();
+        let entries = || HistoryFile::Log.read::<u64>(&folder.0).collect::<Vec<_>>();
+        crate::tests::until(async || entries().contains(&2)).await;
+        assert_eq!(entries(), [2]);
+    }
+}

@@ -143,3 +143,15 @@ fn program_mark() -> String {
     let modified = file.modified().unwrap_or(UNIX_EPOCH).duration_since(UNIX_EPOCH);
     format!("{:x}-{:x}", file.len(), modified.unwrap_or_default().as_secs())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::RunList;
+
+    #[tokio::test]
+    async fn run_list_records_no_stop_without_a_start() {
+        let runs = RunList::default();
+        runs.end(1).await;
+        assert!(runs.all().is_empty());
+    }
+}

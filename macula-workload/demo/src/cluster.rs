@@ -54,7 +54,7 @@ pub(super) struct DemoNode {
     credentials: Credentials,
     config: Config,
     node: Option<Node>,
-    events: Option<broadcast::Receiver<Event>>,
+    pub(super) events: Option<broadcast::Receiver<Event>>,
 }
 
 impl DemoNode {

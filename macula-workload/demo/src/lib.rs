@@ -44,12 +44,17 @@ pub struct DemoArgs {
 pub fn run(args: &DemoArgs) -> anyhow::Result<()> {
     // The story tells each failure, so neither a crash report nor the panic of the game is printed.
     drop(tracing::subscriber::set_global_default(tracing::subscriber::NoSubscriber::default()));
+    hide_injected_panic();
+    let narrator = Narrator::new(args.json, AnsiStyle::new(args.color));
+    runtime()?.block_on(Story::play(narrator, args.seed, args.nodes))
+}
+
+/// Keeps the panic of the game from the panic hook, which still gets all others.
+fn hide_injected_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if panic.payload_as_str() != Some(game::INJECTED_PANIC) {
             report(panic);
         }
     }));
-    let narrator = Narrator::new(args.json, AnsiStyle::new(args.color));
-    runtime()?.block_on(Story::play(narrator, args.seed, args.nodes))
 }

@@ -96,11 +96,8 @@ pub(super) struct Story {
 }
 
 impl Story {
-    /// Plays the whole story.
-    pub(super) async fn play(narrator: Narrator, seed: u64, nodes: u8) -> anyhow::Result<()> {
-        let cluster = DemoCluster::start(usize::from(nodes)).await?;
-        let lobby = Lobby::open(&cluster).await?;
-        let mut story = Self {
+    fn new(cluster: DemoCluster, lobby: Lobby, narrator: Narrator, seed: u64) -> Self {
+        Self {
             cluster,
             lobby,
             narrator,
@@ -112,7 +109,14 @@ impl Story {
             returned: 0,
             fence: Fence::default(),
             tokens: Vec::new(),
-        };
+        }
+    }
+
+    /// Plays the whole story.
+    pub(super) async fn play(narrator: Narrator, seed: u64, nodes: u8) -> anyhow::Result<()> {
+        let cluster = DemoCluster::start(usize::from(nodes)).await?;
+        let lobby = Lobby::open(&cluster).await?;
+        let mut story = Self::new(cluster, lobby, narrator, seed);
 
         narrator.chapter(&format!("A game lobby on {nodes} nodes of one realm"))?;
         story.print_trees().await?;

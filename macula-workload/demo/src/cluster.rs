@@ -294,3 +294,67 @@ fn unless_retryable<R>(response: Result<R, CallError>) -> anyhow::Result<Option<
         Err(error) => Err(error.into()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_core::identity::Keypair;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn cluster_of_two_has_numbered_nodes_and_restarts_its_client() {
+        let mut cluster = DemoCluster::start(2).await.unwrap();
+        let names: Vec<_> = cluster.nodes().map(|(name, _)| name).collect();
+        assert_eq!(names, ["node1", "node2"]);
+
+        cluster.leave(DemoRole::Rooms).await.unwrap();
+        cluster.restart(DemoRole::Rooms).await.unwrap();
+        let operator = cluster.node(DemoRole::Players).unwrap().kv().operator();
+        assert_eq!(operator.status(None).await.unwrap().members.voters.len(), 1);
+        assert_eq!(cluster.nodes().count(), 2);
+    }
+
+    #[test]
+    fn node_has_no_events_before_its_start() {
+        let mut node = DemoNode {
+            name: "rooms".to_owned(),
+            credentials: EphemeralRealm::new().unwrap().issue().unwrap(),
+            config: Config::default(),
+            node: None,
+            events: None,
+        };
+        assert_eq!(node.next_event(), Err(broadcast::error::TryRecvError::Empty));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn cluster_gives_up_adding_a_voter_without_its_founder() {
+        let cluster = DemoCluster::start(1).await.unwrap();
+        cluster.node(DemoRole::Players).unwrap().shutdown().await.unwrap();
+
+        let node = Node::start().await.unwrap();
+        let error = cluster.add_as_voter(&node).await.unwrap_err();
+        assert_eq!(error.to_string(), "a node did not become a voter in time");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn remote_call_fails_without_an_address() {
+        let node = Node::start().await.unwrap();
+        let unknown = Keypair::from_seed([7; 32]).node_id();
+        let room = node.remote(unknown).handle::<u32, u32>("room");
+        let error = call_remote(&room, &1).await.unwrap_err();
+        assert_eq!(error.to_string(), "no address of the node is known");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn named_call_is_repeated_while_no_node_serves_the_name() {
+        let node = Node::start().await.unwrap();
+        let error = call_named(&node.named::<u32, u32>("nobody"), &1).await.unwrap_err();
+        assert_eq!(error.to_string(), "no response in time");
+    }
+
+    #[test]
+    fn call_is_not_repeated_after_an_invalid_response() {
+        let error = unless_retryable::<u32>(Err(CallError::NotUnderstood("text".to_owned())));
+        assert_eq!(error.unwrap_err().to_string(), "invalid response: text");
+    }
+}

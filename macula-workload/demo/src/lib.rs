@@ -58,3 +58,35 @@ fn hide_injected_panic() {
         }
     }));
 }
+
+#[cfg(test)]
+mod tests {
+    use std::panic::{catch_unwind, set_hook, take_hook};
+
+    use parking_lot::Mutex;
+
+    use super::game::INJECTED_PANIC;
+    use super::hide_injected_panic;
+
+    #[test]
+    fn panic_hook_gets_all_panics_but_the_injected_one() {
+        static REPORTED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+        // Other tests share the hook, and keep their reports.
+        let own_thread = std::thread::current().id();
+        let report = take_hook();
+        set_hook(Box::new(move |panic| {
+            if std::thread::current().id() == own_thread {
+                REPORTED.lock().extend(panic.payload_as_str().map(str::to_owned));
+            }
+            report(panic);
+        }));
+
+        hide_injected_panic();
+        for message in [INJECTED_PANIC, "a bug"] {
+            assert!(catch_unwind::<_, ()>(|| panic!("{message}")).is_err());
+        }
+        let reported = REPORTED.lock().clone();
+        assert_eq!(reported, ["a bug"]);
+    }
+}

@@ -152,3 +152,32 @@ fn worker(leadership: Leadership) -> Result<(ChildSpec, Handle<MatchMsg>), Inval
         .mailbox(waiting_mailbox())
         .split())
 }
+
+#[cfg(test)]
+mod tests {
+    use macula_workload::election::{Event, Options};
+    use macula_workload::remote::CallError;
+
+    use super::*;
+    use crate::cluster::call_named;
+
+    #[tokio::test(start_paused = true)]
+    async fn deposed_matchmaker_refuses_and_its_caller_waits_for_another() {
+        let node = Node::start().await.unwrap();
+        let mut candidacy = node.elections().campaign(NAME, Options::default()).unwrap();
+        let Some(Event::Elected(leadership)) = candidacy.next().await else {
+            panic!("the only candidate was not elected")
+        };
+        let (spec, handle) = worker(leadership.clone()).unwrap();
+        node.spawn_child(spec).await.unwrap();
+        node.register(NAME, &handle, MatchMsg::Pair).scoped().unwrap().keep();
+        let client = MatchLocator::client(&node);
+        assert_eq!(call_named(&client, &1).await.unwrap().token, leadership.token());
+
+        drop(candidacy);
+        let _reason = leadership.lost().await;
+        let refused = client.call(&2).await;
+        assert!(matches!(refused, Err(CallError::Failed(_))), "{refused:?}");
+        assert_eq!(call_named(&client, &2).await.unwrap_err().to_string(), "no response in time");
+    }
+}

@@ -205,7 +205,9 @@ impl Narrator {
 
 #[cfg(test)]
 mod tests {
-    use super::{DemoResult, Narrator};
+    use super::{DemoResult, Event, Narrator, TreeEventKind};
+    use macula_core::path::Path;
+    use macula_core::supervision::event::DeadLetterReason;
     use macula_terminal::output::capture::output_of;
     use macula_terminal::term::{AnsiStyle, Color};
 
@@ -229,5 +231,17 @@ mod tests {
             let printed = output_of(false, || narrator.verdict(&result).unwrap());
             assert!(!result.is_good() && printed.contains(outcome), "{printed}");
         }
+    }
+
+    #[test]
+    fn narrator_prints_dead_letters_only_as_json() {
+        let what = TreeEventKind::DeadLetters { count: 2, reason: DeadLetterReason::Ended };
+        let event = Event { at_ms: 1, path: Path::root(), incarnation: 0, what };
+        let printed = |json| {
+            let narrator = Narrator::new(json, AnsiStyle::new(Color::Never));
+            output_of(false, || narrator.event("rooms", &event).unwrap())
+        };
+        assert_eq!(printed(false), "");
+        assert!(printed(true).contains("dead_letters"));
     }
 }

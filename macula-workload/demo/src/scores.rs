@@ -192,3 +192,32 @@ fn worker(node: &Node) -> Result<Worker<Scoreboard>, InvalidId> {
     let make = move || (Scoreboard, Board { crdts: crdts.clone(), rounds: rounds.clone() });
     Ok(Worker::new("scoreboard", make)?.mailbox(waiting_mailbox()))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn scoreboard_counts_a_repeated_win_once() {
+        let node = Node::start().await.unwrap();
+        node.crdt().open(BUCKET).await.unwrap();
+        let board = Board { crdts: node.crdt().clone(), rounds: b"round".to_vec() };
+        for (round, points) in [(1, 1), (1, 1), (3, 2), (1, 2)] {
+            let win = Win { player: "ada".to_owned(), round };
+            assert_eq!(board.count(&win).await.unwrap(), Score { points, round });
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn scoreboard_fails_at_a_win_that_it_can_never_count() {
+        let node = Node::start().await.unwrap();
+        let handle = node.spawn(worker(&node).unwrap()).await.unwrap();
+        node.register(NAME, &handle, ReportWin).scoped().unwrap().keep();
+
+        // The name is too long for a key.
+        let win = Win { player: "a".repeat(5_000), round: 1 };
+        node.named::<Win, Score>(NAME).call(&win).await.unwrap_err();
+        let restarted = tokio::time::timeout(TIMEOUT, handle.wait_restarted(1)).await;
+        assert!(restarted.unwrap().is_some());
+    }
+}

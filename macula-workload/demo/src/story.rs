@@ -413,3 +413,6 @@ async fn kill_supervisor(handle: &SupervisorHandle) -> anyhow::Result<()> {
     tokio::time::timeout(TIMEOUT, restarted).await.context("the actor did not restart in time")?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests;

@@ -79,7 +79,7 @@ mod tests {
         in_own_process(NO_THREADS, async || {
             let error = check_thread_limit(2).unwrap_err();
             assert_contains(&error, "the system refuses 10 more threads");
-            assert_contains(&error, "raise the limit on threads");
+            assert_contains(error, "raise the limit on threads");
         });
     }
 }

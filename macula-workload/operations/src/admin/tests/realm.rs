@@ -50,7 +50,9 @@ async fn second_cluster_is_a_finding_and_its_voter_is_in_the_status() {
     let realm = EphemeralRealm::new().unwrap();
     let one = start(realm.issue().unwrap()).await;
     let other = start(realm.issue().unwrap()).await;
-    other.kv().put("a", "1").await.unwrap();
+    for node in [&one, &other] {
+        node.kv().put("a", "1").await.unwrap();
+    }
     let foreign = ask(&other, "raft_status", json!({})).await.unwrap();
 
     // The call fails, but connects the nodes.

@@ -201,6 +201,10 @@ mod tests {
     async fn scoreboard_counts_a_repeated_win_once() {
         let node = Node::start().await.unwrap();
         node.crdt().open(BUCKET).await.unwrap();
+        while !*node.mesh().membership().is_known().borrow() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
         let board = Board { crdts: node.crdt().clone(), rounds: b"round".to_vec() };
         for (round, points) in [(1, 1), (1, 1), (3, 2), (1, 2)] {
             let win = Win { player: "ada".to_owned(), round };

@@ -22,6 +22,8 @@ fn narrator() -> Narrator {
 fn with_story(nodes: usize, test: impl AsyncFnOnce(&mut Story)) -> String {
     let runtime =
         Builder::new_current_thread().enable_all().start_paused(nodes == 1).build().unwrap();
+    // The handles of the story are dropped outside of `block_on`.
+    let _context = runtime.enter();
     output_of(false, || {
         let cluster = runtime.block_on(DemoCluster::start(nodes)).unwrap();
         let lobby = runtime.block_on(Lobby::open(&cluster)).unwrap();

@@ -17,10 +17,10 @@ use crate::dialer::PrimaryDialer;
 use crate::harness::PostgresServer;
 use crate::settings::DatabaseFiles;
 
-pub(super) struct TestFolder(PathBuf);
+pub(crate) struct TestFolder(PathBuf);
 
 impl TestFolder {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         let name =
             format!("macula-url-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -34,14 +34,22 @@ impl TestFolder {
         self.0.join(name)
     }
 
+    /// Writes the file of a URL.
+    pub(super) fn files(&self, url: &str) -> DatabaseFiles {
+        DatabaseFiles { url: self.write("url", url), authorities: None }
+    }
+
+    pub(crate) fn dialer(&self, url: &str) -> PrimaryDialer {
+        PrimaryDialer::new(self.files(url)).unwrap()
+    }
+
     pub(super) fn open(&self, url: &str) -> PostgresStore {
         PostgresStore::open(&self.write("url", url), None, 4).unwrap()
     }
 
     /// Returns a store with two connections, whose operations have one second.
     pub(super) fn open_impatient(&self, url: &str) -> PostgresStore {
-        let files = DatabaseFiles { url: self.write("url", url), authorities: None };
-        PostgresStore::new(PrimaryDialer::new(files).unwrap(), 2, Duration::from_secs(1))
+        PostgresStore::new(self.dialer(url), 2, Duration::from_secs(1))
     }
 }
 

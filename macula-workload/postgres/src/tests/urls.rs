@@ -49,6 +49,11 @@ fn url_that_cannot_be_followed_says_what_to_write() {
         ("target_session_attrs=standby", "write `read-write`"),
         ("passfile=a", "into this file"),
         ("gssencmode=require", "`gssencmode`: remove it"),
+        ("sslpassword=a", "decrypt the key"),
+        ("currentSchema=a", "write `options=-csearch_path%3DSCHEMA`"),
+        ("requiressl=1", "write `sslmode=verify-full` or"),
+        ("require_auth=md5", "write `channel_binding=require`"),
+        ("host=a@b", "option `host`"),
         ("sslcert=a", "write both"),
         ("port=1,2", "as many values"),
         ("port=x", "option `port`"),
@@ -65,6 +70,17 @@ fn authorities_of_the_system_always_need_the_name() {
         let settings = parse(&format!("host=h sslmode={mode}")).unwrap();
         assert!(settings.tls.is_some() && !settings.accepts_any_name, "{mode}");
     }
+}
+
+#[tokio::test]
+async fn dialer_names_each_host_that_has_no_address() {
+    // A name with a null byte fails before any name server is asked.
+    let folder = TestFolder::new();
+    let store = folder.open("postgresql://macula@a%00:1,b%00:2/shop?sslmode=disable");
+
+    let error = store.id().await.unwrap_err();
+    assert_contains(&error, "a\0 port 1: ");
+    assert_contains(&error, "; b\0 port 2: ");
 }
 
 fn certificate(common_name: &str, names: &[&str], is_authority: bool) -> CertificateParams {

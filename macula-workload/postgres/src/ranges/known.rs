@@ -143,3 +143,34 @@ impl KnownRanges {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{GENERATION_LEN_MAX, KeyOrder, KnownRange, KnownRanges, OrderedRange};
+
+    #[test]
+    fn known_ranges_keep_two_generations() {
+        let ranges = [1_u8, 2, 3].map(|first| OrderedRange {
+            bounds: vec![first]..vec![first, u8::MAX],
+            order: KeyOrder::Ascending,
+        });
+        let filling_a_generation = |range: &OrderedRange| KnownRange {
+            bounds: range.bounds.clone(),
+            keys: vec![vec![0; GENERATION_LEN_MAX]],
+            snapshot: Vec::new(),
+            dead_rows: 0,
+        };
+        let kept = |known: &KnownRanges| ranges.each_ref().map(|range| known.get(range).is_some());
+
+        let mut known = KnownRanges::default();
+        for range in &ranges {
+            known.insert(range, filling_a_generation(range));
+        }
+        assert_eq!(kept(&known), [false, true, true]);
+
+        known.remove(&ranges[1]);
+        assert_eq!(kept(&known), [false, false, true]);
+        known.remove(&ranges[2]);
+        assert_eq!((kept(&known), known.newer_len), ([false; 3], 0));
+    }
+}

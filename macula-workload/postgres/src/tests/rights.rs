@@ -6,7 +6,10 @@ use macula_platform_entity::{
 use test_needs::needs;
 
 use super::fixture::{TestFolder, assert_contains, findings, put, until_ok, until_says, url_of};
+use crate::error::Error;
 use crate::harness::PostgresServer;
+use crate::rules::{SERVER_RULES, check_rule};
+use crate::vacuum::vacuum_findings;
 
 #[needs(slow_tier, postgres)]
 #[tokio::test]
@@ -119,6 +122,45 @@ async fn settings_of_the_role_repair_a_store_and_never_change_its_tables() {
     until_ok(async || store.id().await).await;
 }
 
+#[needs(slow_tier, postgres)]
+#[tokio::test]
+async fn refused_check_is_a_warning_and_a_lost_session_is_an_error() {
+    let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());
+    server.sql("CREATE ROLE app LOGIN; GRANT CREATE ON SCHEMA public TO app").unwrap();
+    server.sql("REVOKE SELECT ON pg_stat_activity, pg_stat_replication FROM PUBLIC").unwrap();
+    let url = format!("{}&user=app", url_of(&[server.port()]));
+    let store = folder.open(&url);
+    until_ok(async || store.id().await).await;
+
+    let found = findings(&store).await;
+    assert_contains(&found, "cannot check whether commits wait for no standby");
+    assert_contains(&found, "cannot check whether vacuum works: permission denied");
+    assert!(store.diagnose().await.iter().all(|finding| !finding.is_error), "{found}");
+
+    // The first read of a range looks for old snapshots among the sessions.
+    put(&store, "inbox/1").await.unwrap();
+    let page = store.range("inbox/".to_owned(), "inbox0".to_owned(), 5).await.unwrap();
+    assert_eq!(page.rows, [("inbox/1".to_owned(), "value".into())]);
+
+    let lost = Box::pin(folder.dialer(&url).dial()).await.unwrap();
+    lost.batch("SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(60)").await.unwrap_err();
+    let of_rule = check_rule(&lost, &SERVER_RULES[0]).await;
+    assert!(matches!(of_rule, Err(Error::Driver(_))), "{of_rule:?}");
+    let of_vacuum = vacuum_findings(&lost, None).await;
+    assert!(matches!(of_vacuum, Err(Error::Driver(_))), "{of_vacuum:?}");
+}
+
+#[needs(slow_tier, postgres)]
+#[tokio::test]
+async fn tables_for_citus_are_refused_without_the_extension() {
+    let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());
+    server.sql("CREATE TABLE macula_entity_store (format integer, id text, token text)").unwrap();
+
+    let store = folder.open(&url_of(&[server.port()]));
+    until_says("restore the dump into Citus", async || store.id().await).await;
+    assert_eq!(server.sql("SELECT to_regclass('macula_entity_rows') IS NULL").unwrap(), "t");
+}
+
 #[tokio::test]
 async fn panic_of_the_server_for_a_full_disk_has_an_unknown_outcome() {
     use tokio::io::AsyncWriteExt as _;
@@ -132,7 +174,7 @@ async fn panic_of_the_server_for_a_full_disk_has_an_unknown_outcome() {
             .user("app")
             .connect_raw(client, tokio_postgres::NoTls)
             .await;
-        let error = EntityStoreError::from(crate::error::Error::from(failed.err().unwrap()));
+        let error = EntityStoreError::from(Error::from(failed.err().unwrap()));
         assert_eq!(matches!(error, EntityStoreError::Full(_)), is_full, "{error}");
     }
 }

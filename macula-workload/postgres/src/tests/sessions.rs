@@ -1,5 +1,7 @@
 //! Sessions at the server: their number, their end, and poolers.
 
+use std::time::Duration;
+
 use futures_util::future::{join_all, try_join_all};
 use macula_platform_entity::EntityStore as _;
 use test_needs::needs;
@@ -65,6 +67,53 @@ async fn sessions_of_lost_connections_are_ended() {
             && sessions(&server, &lost) == 0
     })
     .await;
+}
+
+#[needs(slow_tier, postgres)]
+#[test]
+fn session_of_an_operation_that_is_dropped_outside_of_a_runtime_is_ended() {
+    let server = PostgresServer::start(None).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let store = PostgresStore::open(&server.url_file().unwrap(), None, 1).unwrap();
+    let sleeping = || sessions(&server, "wait_event = 'PgSleep'");
+
+    let limit = Duration::from_mins(10);
+    let mut operation =
+        Box::pin(store.pool.run_within(limit, async |it| it.batch("SELECT pg_sleep(600)").await));
+    runtime.block_on(async {
+        tokio::select! {
+            result = &mut operation => panic!("the statement has ended: {result:?}"),
+            () = until_says("true", async || sleeping() == 1) => {}
+        }
+    });
+    drop(operation);
+
+    // The store may have only one session, so it has to end the first one.
+    runtime.block_on(until_ok(async || store.id().await));
+    assert_eq!(sleeping(), 0);
+}
+
+#[needs(slow_tier, postgres)]
+#[tokio::test]
+async fn session_ignores_notices_and_limits_its_prepared_statements() {
+    let (server, folder) = (PostgresServer::start(None).unwrap(), TestFolder::new());
+    let mut dialer = folder.dialer(&url_of(&[server.port()]));
+    let connection = Box::pin(dialer.dial()).await.unwrap();
+
+    connection.query_unwarned("DO $$ BEGIN RAISE NOTICE 'a'; END $$", &[]).await.unwrap();
+    let warned = connection.query_unwarned("DO $$ BEGIN RAISE WARNING 'b'; END $$", &[]).await;
+    assert_contains(warned.unwrap_err(), "may not have the commit yet: b");
+
+    let count = "SELECT count(*) FROM pg_prepared_statements WHERE length(statement) > 500000";
+    let long_statements = async || connection.query(count, &[]).await.unwrap()[0].get::<_, i64>(0);
+    assert_eq!(long_statements().await, 0);
+    let long = format!("SELECT length('{}')", "x".repeat(600_000));
+    connection.query(&long, &[]).await.unwrap();
+    assert_eq!(long_statements().await, 1);
+
+    // Only a new statement makes the session drop the others.
+    connection.query("SELECT 1", &[]).await.unwrap();
+    assert_eq!(long_statements().await, 0);
 }
 
 #[needs(slow_tier, postgres, pgbouncer)]

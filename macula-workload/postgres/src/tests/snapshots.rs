@@ -101,6 +101,11 @@ async fn repeated_reads_skip_dead_rows_and_miss_no_late_commit() {
     let hot = async { assert!(store.get("state/hot".to_owned()).await.unwrap().is_some()) };
     assert!(pages_of(&store, hot).await < 10);
 
+    // A range without dead rows is scanned each time.
+    compare(&store, &other, "due/", "due0", 10).await;
+    put(&store, "due/1").await.unwrap();
+    compare(&store, &other, "due/", "due0", 10).await;
+
     // Writes of all sizes alternate with reads whose bounds and limits change.
     for step in 0..60_usize {
         let first = 1_000 + step * 3_571 % 7_000;

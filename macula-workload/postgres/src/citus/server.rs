@@ -301,3 +301,63 @@ async fn execute(
         connection.query(&call, &values).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures_util::FutureExt as _;
+    use tokio::sync::{Notify, watch};
+    use tokio::task::JoinSet;
+    use tokio::time::timeout;
+
+    use super::{CitusServer, SUSPICION_DELAY, ServerAccess, ServerRoute, ServerState};
+    use crate::error::Error;
+    use crate::pool::{DatabasePool, TIMEOUT};
+    use crate::tests::fixture::TestFolder;
+
+    /// Returns a server without the task of the probes, so that nothing connects.
+    fn unprobed(route: ServerRoute) -> CitusServer {
+        let dialer = TestFolder::new().dialer("host=worker.invalid sslmode=disable");
+        let access = ServerAccess {
+            name: "the worker".to_owned(),
+            direct: DatabasePool::new(dialer, 1, TIMEOUT),
+            relay: None,
+            probe: String::new(),
+        };
+
+        let route = watch::Sender::new(route);
+        let state = ServerState { access, route, suspicion: Notify::new(), responses: 0.into() };
+        CitusServer { state: Arc::new(state), _prober: JoinSet::new() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn route_fails_if_the_first_probe_does_not_end() {
+        let server = unprobed(ServerRoute::Unknown);
+        assert_eq!(server.route().await.unwrap_err().to_string(), "the worker has not responded");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_operation_starts_a_probe_and_continues() {
+        let server = unprobed(ServerRoute::Direct);
+        let operation = server.observe(async {
+            server.state.suspicion.notified().await;
+            Ok(7)
+        });
+
+        let result = timeout(2 * SUSPICION_DELAY, operation).await;
+        assert_eq!(result.expect("the operation has started no probe").unwrap(), 7);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_operation_starts_no_probe_if_the_server_is_down_by_then() {
+        let server = unprobed(ServerRoute::Direct);
+        let operation = server.observe(async {
+            server.state.route.send_replace(ServerRoute::Down("the worker fails".into()));
+            Err::<(), _>(Error::Standby)
+        });
+
+        assert_eq!(operation.await.unwrap_err().to_string(), "the worker fails");
+        assert_eq!(server.state.suspicion.notified().now_or_never(), None);
+    }
+}

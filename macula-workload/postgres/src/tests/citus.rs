@@ -117,6 +117,7 @@ async fn citus_worker_serves_without_any_other_server() {
     later.write(&restarted, "later").await.unwrap();
     assert_eq!(own.write(&store, "fenced").await, Err(EntityStoreError::Fenced));
     assert_eq!(own.read(&store).await, Ok(Some("later".into())));
+    assert_eq!(store.commit(StoreCommit::default()).await, Ok(()));
 
     let servers = store.servers().unwrap();
     let failures: Vec<_> = servers.workers.iter().map(|it| it.failure.is_some()).collect();
@@ -271,6 +272,31 @@ async fn citus_worker_of_another_store_is_refused() {
     cluster.coordinator.sql("UPDATE macula_entity_store SET token = 'other'").unwrap();
     let store = open(&folder, &cluster).await;
     assert_contains(put(&store, "state/cart/ada").await.unwrap_err(), "belongs to another store");
+}
+
+#[needs(citus)]
+#[tokio::test]
+async fn citus_checks_name_what_can_lose_commits_before_and_after_the_tables_exist() {
+    let cluster = CitusCluster::start(1).unwrap();
+    let folder = TestFolder::new();
+    let url = url_of(&[cluster.coordinator.port()]);
+    let unwarned = folder.open(&format!("{url}&options=-cclient_min_messages%3Derror"));
+    until_says("only a warning says", async || unwarned.id().await).await;
+
+    let worker = &cluster.workers[0];
+    worker.set("fsync", "off").unwrap();
+    let store = folder.open(&url);
+    let found = format!("at the worker 127.0.0.1:{}: with `fsync = off`", worker.port());
+    until_says(&found, async || findings(&store).await).await;
+    assert_eq!(store.exists().await, Ok(false));
+
+    until_ok(async || store.id().await).await;
+    let second_placement =
+        "INSERT INTO pg_dist_placement (shardid, shardstate, shardlength, groupid)
+        SELECT get_shard_id_for_distribution_column('macula_entity_rows', 0), 1, 0, 0";
+    cluster.coordinator.sql(second_placement).unwrap();
+    let restarted = folder.open(&url);
+    until_says("needs exactly one placement", async || restarted.id().await).await;
 }
 
 #[needs(citus)]

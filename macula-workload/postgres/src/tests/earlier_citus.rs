@@ -186,4 +186,6 @@ async fn doctor_names_the_workers_of_earlier_citus_that_need_attention() {
 
     worker.crash().unwrap();
     assert_contains(findings(&store).await, &format!("{name} fails"));
+    let epoch = store.acquire(vec!["a".to_owned()]).await;
+    assert_contains(epoch.unwrap_err(), &format!("127.0.0.1:{}", worker.port()));
 }

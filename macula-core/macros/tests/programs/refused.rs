@@ -62,6 +62,10 @@ trait H {}
 #[entity(kind = "h")]
 impl dyn H {} //~ a struct or an enum
 
+mod exam {
+    pub struct Result<const POINTS: u8>;
+}
+
 #[entity(kind = "order")]
 impl Order {
     async fn pay(&mut self) {}
@@ -76,6 +80,10 @@ impl Order {
     async fn twice(&self) {}
     #[request(typed_error)]
     async fn untyped(&self) -> Result<u8> { Ok(1) } //~ name the error
+    #[request(typed_error)]
+    async fn infallible(&self) {} //~ name the error
+    #[request(typed_error)]
+    async fn graded(&self) -> exam::Result<1> { exam::Result } //~ name the error
     #[request(privat)] //~ unknown option
     async fn misspelled(&self) {}
     #[request(private = false)] //~ takes no value

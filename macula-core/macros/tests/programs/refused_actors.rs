@@ -42,6 +42,13 @@ impl D {
     async fn close(&mut self, reason: String) {} //~ a stop takes only
     #[stop(late)] //~ takes no options
     async fn finish(&mut self) {}
+    #[stop]
+    #[cfg(unix)] //~ remove this attribute
+    async fn conditional(&mut self) {}
+    #[stop]
+    async fn generic<T>(&mut self) {} //~ a stop cannot be generic
+    #[stop]
+    async fn replying(&mut self, caller: Responder<u8>) {} //~ has no caller
 }
 
 #[actor]
@@ -62,6 +69,8 @@ impl Room {
     async fn incarnation(&self) {} //~ has its own `incarnation`
     #[request(report)] //~ unknown option
     async fn reported(&self, result: u8) {}
+    #[request(typed_error)] //~ without this option
+    async fn typed(&self) -> std::result::Result<u8, u8> { Ok(1) }
 }
 
 /// The valid requests of a block with mistakes cause no further errors.

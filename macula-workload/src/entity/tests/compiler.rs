@@ -81,6 +81,12 @@ fn attribute_reports_each_mistake_at_its_line() {
 
 #[needs(rustc)]
 #[test]
+fn attribute_accepts_rare_forms_of_signatures_and_options() {
+    check("rustc", "rare_forms.rs");
+}
+
+#[needs(rustc)]
+#[test]
 fn compiler_reports_each_wrong_type_at_its_line() {
     check("rustc", "mistyped.rs");
     check("rustc", "mistyped_actors.rs");

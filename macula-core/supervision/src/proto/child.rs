@@ -192,7 +192,7 @@ impl<P> Child<P> {
     /// wait for that.
     pub(super) fn may_start(&self) -> bool {
         match self.policy.restart {
-            Restart::Temporary => self.state == State::Down && self.payload.is_some(),
+            Restart::Temporary => !self.is_live() && self.payload.is_some(),
             Restart::Permanent | Restart::Transient => !self.is_given_up,
         }
     }

@@ -61,6 +61,18 @@ fn group_starts_new_temporary_child_once() {
 }
 
 #[test]
+fn group_continues_after_failed_start_of_child_that_has_become_temporary() {
+    let mut tree = Stepper::running(flags(OneForAll), &[WORKER; 2]);
+    assert_eq!(tree.crashed("a"), "stop b");
+    assert_eq!(tree.stopped("b"), "start a");
+    tree.reconfigure(OneForAll, vec![spec("a", TEMPORARY), spec("b", WORKER)]);
+
+    assert_eq!(tree.start_failed("a"), "");
+    assert_eq!(tree.expire(Duration::ZERO), "start a");
+    assert_eq!(tree.started("a"), "start b");
+}
+
+#[test]
 fn temporary_child_frees_its_id_at_once_during_group_restart() {
     let mut tree = Stepper::running(flags(RestForOne), &[TEMPORARY, WORKER]);
     tree.crashed("b");

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use macula_core::identity::NodeId;
-use macula_core::network::{BoxedFuture, CallerRights, RequestClient, RequestClientError};
+use macula_core::network::{
+    BoxedFuture, CallerRights, RequestClient, RequestClientError, ReservedOperation,
+};
 use macula_core::settings::{ms, secs};
 use macula_platform_raft::harness::until;
 use macula_platform_storage::harness::node;
@@ -312,6 +314,12 @@ impl CallerRights for WithoutKeepers {
         }
         Ok(())
     }
+
+    fn denial_of(&self, _operation: ReservedOperation<'_>) -> Option<String> {
+        None
+    }
+
+    fn report(&self, _operation: &str, _reason: &str) {}
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,6 +6,7 @@ use std::net::TcpStream;
 
 use macula_workload::actor::Responder;
 use macula_workload::entity::generated::serde;
+use macula_workload::prelude::*;
 use macula_workload::{Node, Result, actor, entity};
 
 #[derive(Default, serde::Serialize, serde::Deserialize)]

@@ -9,7 +9,7 @@ mod first_starts;
 mod forwarding;
 mod graceful;
 mod ledger;
-mod linked;
+pub(crate) mod linked;
 mod load;
 mod mailboxes;
 mod overrides;

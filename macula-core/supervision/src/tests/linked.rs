@@ -154,24 +154,25 @@ async fn failed_start_is_reported_after_its_linked_actors_have_ended() {
     assert_eq!(seen.try_recv(), Ok(1));
 }
 
-#[tokio::test(start_paused = true)]
-async fn restart_waits_only_for_limited_time_for_stopping_linked_actor() {
-    struct HangsInStop;
+/// Actor whose `post_stop` never ends.
+pub(crate) struct HangsInStop;
 
-    impl Actor for HangsInStop {
-        type Msg = ();
-        type State = ();
-        type Arguments = ();
+impl Actor for HangsInStop {
+    type Msg = ();
+    type State = ();
+    type Arguments = ();
 
-        async fn pre_start(&self, _: ActorRef<()>, (): ()) -> Result<(), ActorProcessingErr> {
-            Ok(())
-        }
-
-        async fn post_stop(&self, _: ActorRef<()>, (): &mut ()) -> Result<(), ActorProcessingErr> {
-            pending().await
-        }
+    async fn pre_start(&self, _: ActorRef<()>, (): ()) -> Result<(), ActorProcessingErr> {
+        Ok(())
     }
 
+    async fn post_stop(&self, _: ActorRef<()>, (): &mut ()) -> Result<(), ActorProcessingErr> {
+        pending().await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_waits_only_for_limited_time_for_stopping_linked_actor() {
     let worker = Worker::new("owner", || (Nested(1, Arc::new(Semaphore::new(1))), None));
     let (spec, owner) = worker.unwrap().split();
     let _root = start(spec).await;

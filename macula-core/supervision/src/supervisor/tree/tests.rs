@@ -1,12 +1,10 @@
 //! The run of a tree until a signal. These tests use neither the signals nor the watchdog of their process.
 
 use std::cell::Cell;
-use std::future::pending;
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::stream;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::timeout;
 
@@ -14,32 +12,16 @@ use super::{RunningTree, SIGNAL_REPEAT_INTERVAL, for_each_stuck_child};
 use crate::load::LoadMeter;
 use crate::path::Path;
 use crate::proto::LifecycleChange;
+use crate::tests::linked::HangsInStop;
 use crate::{
     Event, ExitReason, Shutdown, Supervisor, TreeEventKind, TreeOptions, TreeRunError, Worker,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Actor whose `post_stop` never ends.
-struct EndlessStopper;
-
-impl Actor for EndlessStopper {
-    type Msg = ();
-    type State = ();
-    type Arguments = ();
-
-    async fn pre_start(&self, _: ActorRef<()>, (): ()) -> Result<(), ActorProcessingErr> {
-        Ok(())
-    }
-
-    async fn post_stop(&self, _: ActorRef<()>, (): &mut ()) -> Result<(), ActorProcessingErr> {
-        pending().await
-    }
-}
-
 /// Starts a tree that only a kill can end.
 async fn start() -> RunningTree {
-    let worker = Worker::new("endless", || (EndlessStopper, ())).unwrap();
+    let worker = Worker::new("endless", || (HangsInStop, ())).unwrap();
     let root = Supervisor::new("top").unwrap().child(worker.shutdown(Shutdown::Infinity));
     root.start(TreeOptions::default()).await.unwrap()
 }

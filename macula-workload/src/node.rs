@@ -151,9 +151,9 @@ impl Builder {
 
         let TierTree { root, infrastructure, platform, entities, job_seed, workload } =
             tree(&config, infrastructure, kinds, workloads)?;
-        certificates.quarantine =
-            quarantine.inspect(|it| it.begin(&configured, &platform, admin.reported()));
         let mesh = &infrastructure.mesh;
+        certificates.quarantine =
+            quarantine.inspect(|it| it.begin(&configured, mesh, &platform, admin.reported()));
         connect_audit(&config, mesh.access().audit(), &platform);
         let jobs = entities::connect_runtimes(&entities, mesh, lease.as_deref(), job_seed);
         entities::connect_telemetry(&jobs, mesh, &config.node.name);

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use macula_core::identity::NodeId;
 use macula_core::identity::file::read_public;
-use macula_infra::access::{Action, PermissionRule, RULES_MAX, RuleSet};
+use macula_infra::access::{Action, PermissionRule, RuleSet};
 use macula_infra::mesh::Mesh;
 use macula_infra::transport::tls::Credentials;
 use macula_platform::consensus::{ClusterRole, has_voter_files};
@@ -73,9 +73,6 @@ pub(super) fn restrict(quarantine: Option<&Quarantine>, configured: &Arc<Config>
 impl Quarantine {
     fn restrict(&self, configured: &Config) -> Config {
         let mut config = configured.clone();
-        if config.access.rules.len() < RULES_MAX {
-            config.access.rules.insert(0, self.own_rule());
-        }
         if let Some(realm) = &self.assumed_realm {
             config.mesh.realm = Some(realm.clone());
         }
@@ -109,9 +106,15 @@ impl Quarantine {
     pub(super) fn begin(
         &self,
         configured: &Config,
+        mesh: &Mesh,
         platform: &Platform,
         reported: &ReportedFindings,
     ) {
+        // The rule is no part of the configuration, which may already have as many rules as it can take.
+        let mut access = configured.access.clone();
+        access.rules.insert(0, self.own_rule());
+        mesh.access().replace(access);
+
         // Writes to buckets that should be on disk would succeed, and be lost.
         if self.identity.has(NODE_KEY) {
             let reason = "the node has started with a damaged node.key: restore that file, and restart the node";

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use macula_core::clock::{Clock as _, TokioClock};
 use macula_core::identity::{Authority, Keypair, NodeId, Revocation, Validity, crl_to_pem};
+use macula_infra::access::RULES_MAX;
 
 use crate::health::{FindingKind, NodeFinding};
 use crate::identity::{self, NODE_CERTIFICATE, NODE_KEY, REALM_CERTIFICATES, REVOKED};
@@ -252,7 +253,9 @@ async fn node_founds_no_cluster_and_a_voter_keeps_its_own() {
 
 #[tokio::test]
 async fn rules_restrict_the_node_itself_only_with_its_certificate() {
-    let folder = Realm::new().folder(&format!("{CLIENT}\naccess.default = 'deny'"));
+    // The node's own rule must not need a free place among the configured ones.
+    let rules = "[[access.rules]]\nactions = ['publish']\nroles = ['sensor']\n".repeat(RULES_MAX);
+    let folder = Realm::new().folder(&format!("{CLIENT}\naccess.default = 'deny'\n{rules}"));
     let good = folder.overwrite(NODE_CERTIFICATE, "");
     let node = folder.start().await.unwrap();
     let echo = async |number: u8| Ok::<_, String>(number);

@@ -104,8 +104,9 @@ const REACT: ProjectTemplate = ProjectTemplate {
     dependencies: include_str!("../../templates/react/dependencies.toml"),
 };
 
-/// Names of crates that the project uses, names of cargo's own folders, and the keywords of Rust.
+/// Names of crates and types that the project uses, names of cargo's own folders, and the keywords of Rust.
 const RESERVED: &str = "alloc core macula_workload serde std test tokio tracing \
+    LocalMesh Node Result User Wall \
     build deps examples incremental \
     Self abstract as async await become box break const continue crate do dyn else enum extern false final fn for gen if \
     impl in let loop macro match mod move mut override priv pub ref return self static struct super trait true try type \
@@ -186,7 +187,11 @@ pub(super) fn run(args: &NewArgs) -> Result<(), CommandFailure> {
 
 /// Returns the name of the project in a folder: a name that cargo accepts for a package.
 fn project_name<'a>(folder: &'a Path, template: &ProjectTemplate) -> anyhow::Result<&'a str> {
-    let name = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let Some(name) = folder.file_name() else {
+        bail!("{:?} names no new folder: use one such as `words`", folder.display().to_string());
+    };
+
+    let name = name.to_str().unwrap_or_default();
     let is_legal = |c: char| c.is_ascii_alphanumeric() || ['-', '_'].contains(&c);
     if !name.starts_with(|c: char| c.is_ascii_alphabetic()) || !name.chars().all(is_legal) {
         bail!(
@@ -254,7 +259,7 @@ fn is_inside_workspace(folder: &Path) -> bool {
 mod tests {
     use std::path::Path;
 
-    use super::{PLAIN, crate_name, project_name};
+    use super::{PLAIN, REACT, WEB, crate_name, project_name};
 
     #[test]
     fn project_is_named_after_its_folder() {
@@ -271,6 +276,28 @@ mod tests {
     fn name_is_neither_keyword_nor_folder_of_cargo() {
         for name in ["try", "while", "Self", "yield", "build", "examples"] {
             assert!(project_name(name.as_ref(), &PLAIN).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn current_folder_is_refused_with_advice() {
+        let error = project_name(".".as_ref(), &PLAIN).unwrap_err();
+        assert_eq!(error.to_string(), "\".\" names no new folder: use one such as `words`");
+    }
+
+    /// In Rust, an import hides a crate of the same name.
+    #[test]
+    fn no_import_of_template_hides_the_project() {
+        for template in [&PLAIN, &WEB, &REACT] {
+            let users = template.files.iter().filter(|(_, text)| text.contains("project_name::"));
+            let imports = users.flat_map(|(_, text)| text.lines());
+            for import in imports.filter(|line| line.starts_with("use ")) {
+                let (_path, names) = import.rsplit_once("::").unwrap();
+                for name in names.trim_matches(['{', '}', ';']).split(", ") {
+                    assert_ne!(name, "*", "{import}");
+                    assert!(project_name(name.as_ref(), template).is_err(), "{import}");
+                }
+            }
         }
     }
 

@@ -1,7 +1,6 @@
 //! Runs the program on the node of a folder: `cargo run -- FOLDER`. The default is `node`.
 
-use macula_workload::prelude::*;
-use macula_workload::{Result, telemetry};
+use macula_workload::{Node, Result};
 
 // With this allocator, the node returns freed memory to the system, and reports the heap in use.
 #[global_allocator]
@@ -10,7 +9,7 @@ static ALLOCATOR: macula_workload::MiMalloc = macula_workload::MiMalloc;
 #[tokio::main]
 async fn main() -> Result<()> {
     // `MACULA_LOG` or `RUST_LOG` sets another filter, and `macula log-level` changes it while the program runs.
-    let _log = telemetry::start_log("info")?;
+    let _log = macula_workload::telemetry::start_log("info")?;
     let folder = std::env::args().nth(1).unwrap_or_else(|| "node".to_owned());
     let node = Node::open(folder).await?;
     project_name::start(node.clone()).await?;

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use macula_workload::{Node, Result, telemetry};
+use macula_workload::{Node, Result};
 
 // With this allocator, the node returns freed memory to the system, and reports the heap in use.
 #[cfg(not(test))]
@@ -16,7 +16,7 @@ async fn main() -> Result<()> {
         let schema = project_name::gateway().schema();
         return Ok(writeln!(std::io::stdout(), "{schema}")?);
     }
-    let _log = telemetry::start_log("info")?;
+    let _log = macula_workload::telemetry::start_log("info")?;
     let node = Node::open(argument(1, "node")).await?;
     project_name::host(node.clone()).await?;
     let serve = async {

@@ -122,6 +122,12 @@ fn parse_file(config: &mut Config, path: &std::path::Path) -> Result<(), Error> 
         let place = Text::new(ConfigSource::File(name), good).location(good.len());
         return Err(Diagnostic { place, problem: Problem::NotUtf8 }.into());
     };
+
+    // UTF-16 without a mark is valid UTF-8, in which every other byte is zero. `>>` of Windows PowerShell appends such text.
+    if let Some(at) = body.find('\0') {
+        let place = Text::new(ConfigSource::File(name), &body).location(at);
+        return Err(Diagnostic { place, problem: Problem::NotUtf8 }.into());
+    }
     apply(config, &Text::new(ConfigSource::File(name), &body))
 }
 

@@ -259,6 +259,7 @@ fn file_is_refused_when_too_large_or_not_utf8() {
     let comment = |len| vec![b'#'; len];
     for (name, bytes) in [
         ("file_not_utf8", b"[node]\nname = \"caf\xe9\"\n".to_vec()),
+        ("file_with_appended_utf16", b"[node]\n[\0l\0o\0g\0]\0".to_vec()),
         ("file_too_large", comment(bound + 1)),
     ] {
         let file = Scratch::new(name, &bytes);

@@ -17,6 +17,9 @@ use crate::os::process::{stdin_file, stdin_pipe_may_have_data};
 /// Argument that stands for standard input.
 pub(super) const STDIN: &str = "-";
 
+/// Keys that end the input at a terminal.
+pub(super) const END_OF_INPUT: &str = if cfg!(windows) { "Ctrl-Z and Enter" } else { "Ctrl-D" };
+
 /// Reads an argument that is JSON: the text itself, `-` for standard input, or `@FILE`.
 pub(super) fn json(argument: &str) -> Result<Value, CommandFailure> {
     if argument == STDIN {
@@ -33,6 +36,9 @@ pub(super) fn json(argument: &str) -> Result<Value, CommandFailure> {
         format!(". To read the file, write @{argument}")
     } else if argument.starts_with(char::is_alphabetic) {
         format!(". A text needs quotes: '\"{argument}\"'")
+    } else if argument.starts_with(['{', '[']) && !argument.contains('"') {
+        // Windows PowerShell does so even inside single quotes.
+        ". If your shell has removed the quotes, put the JSON in a file and pass '@FILE'".to_owned()
     } else {
         String::new()
     };
@@ -50,7 +56,7 @@ pub(super) fn json_or_null(argument: Option<&str>) -> Result<Value, CommandFailu
 /// Reads all of standard input as a text file, at most `max` bytes.
 pub(super) fn stdin_text(max: usize) -> Result<Zeroizing<String>, CommandFailure> {
     if std::io::stdin().is_terminal() {
-        print_stderr("enter the input, and end with Ctrl-D:");
+        print_stderr(&format!("enter the input, and end with {END_OF_INPUT}:"));
     }
     text::decode(&input_bytes(max)?).context("standard input").map_err(CommandFailure::Usage)
 }

@@ -308,7 +308,8 @@ fn new_value(key: &str, value: Option<String>, is_typed: bool) -> Result<Vec<u8>
 /// Reads the value for a key from standard input.
 fn read_stdin(key: &str) -> Result<Vec<u8>, CommandFailure> {
     if std::io::stdin().is_terminal() {
-        print_stderr(&format!("enter the value of {key:?}, and end with Ctrl-D:"));
+        let end = argument::END_OF_INPUT;
+        print_stderr(&format!("enter the value of {key:?}, and end with {end}:"));
     }
     let value = input_bytes(VALUE_LEN_MAX)?;
     if value.is_empty() {

@@ -49,6 +49,7 @@ fn invalid_json_names_its_source_and_is_not_sent() {
         ("-", "standard input is empty"),
         ("@two", "two is not valid JSON: trailing characters at line 2"),
         ("two", "write @two"),
+        ("'{number: 5}'", "If your shell has removed the quotes"),
         ("@missing", "cannot read \"missing\""),
         ("@/dev/zero", "longer than"),
     ] {

@@ -20,3 +20,6 @@ pub(crate) use procfs::{kernel, receive_buffer_len_max};
 pub(crate) use unix::terminal;
 #[cfg(windows)]
 pub(crate) use windows::terminal;
+
+/// Keys that end the input at a terminal.
+pub(crate) const END_OF_INPUT: &str = if cfg!(windows) { "Ctrl-Z and Enter" } else { "Ctrl-D" };

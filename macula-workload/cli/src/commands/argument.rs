@@ -12,13 +12,11 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::{CommandFailure, input_bytes, print_stderr};
+use crate::os::END_OF_INPUT;
 use crate::os::process::{stdin_file, stdin_pipe_may_have_data};
 
 /// Argument that stands for standard input.
 pub(super) const STDIN: &str = "-";
-
-/// Keys that end the input at a terminal.
-pub(super) const END_OF_INPUT: &str = if cfg!(windows) { "Ctrl-Z and Enter" } else { "Ctrl-D" };
 
 /// Reads an argument that is JSON: the text itself, `-` for standard input, or `@FILE`.
 pub(super) fn json(argument: &str) -> Result<Value, CommandFailure> {

@@ -21,6 +21,7 @@ use super::follow::{EventDisposition, Resume, StreamRequest, follow};
 use super::report::{count, field, number, report, table};
 use super::typed::{self, add_json};
 use super::{CommandFailure, argument, input_bytes, print, print_bytes, print_json, print_stderr};
+use crate::os::END_OF_INPUT;
 use crate::output::is_raw;
 
 /// Target node of a request, and the timeout for the voters.
@@ -308,8 +309,7 @@ fn new_value(key: &str, value: Option<String>, is_typed: bool) -> Result<Vec<u8>
 /// Reads the value for a key from standard input.
 fn read_stdin(key: &str) -> Result<Vec<u8>, CommandFailure> {
     if std::io::stdin().is_terminal() {
-        let end = argument::END_OF_INPUT;
-        print_stderr(&format!("enter the value of {key:?}, and end with {end}:"));
+        print_stderr(&format!("enter the value of {key:?}, and end with {END_OF_INPUT}:"));
     }
     let value = input_bytes(VALUE_LEN_MAX)?;
     if value.is_empty() {

@@ -254,7 +254,8 @@ async fn node_founds_no_cluster_and_a_voter_keeps_its_own() {
 #[tokio::test]
 async fn rules_restrict_the_node_itself_only_with_its_certificate() {
     // The node's own rule must not need a free place among the configured ones.
-    let rules = "[[access.rules]]\nactions = ['publish']\nroles = ['sensor']\n".repeat(RULES_MAX);
+    let rule = "[[access.rules]]\neffect = 'allow'\nactions = ['publish']\nroles = ['sensor']\n";
+    let rules = rule.repeat(RULES_MAX);
     let folder = Realm::new().folder(&format!("{CLIENT}\naccess.default = 'deny'\n{rules}"));
     let good = folder.overwrite(NODE_CERTIFICATE, "");
     let node = folder.start().await.unwrap();

@@ -35,7 +35,7 @@ pub(super) fn json(argument: &str) -> Result<Value, CommandFailure> {
     } else if argument.starts_with(char::is_alphabetic) {
         format!(". A text needs quotes: '\"{argument}\"'")
     } else if argument.starts_with(['{', '[']) && !argument.contains('"') {
-        // Windows PowerShell does so even inside single quotes.
+        // Windows PowerShell removes double quotes even inside single ones.
         ". If your shell has removed the quotes, put the JSON in a file and pass '@FILE'".to_owned()
     } else {
         String::new()

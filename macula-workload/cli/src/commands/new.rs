@@ -10,6 +10,7 @@ use macula_core::{escape, text};
 use super::client::ensure;
 use super::report::listing;
 use super::{CommandFailure, init, print, print_json, print_stderr};
+use crate::os;
 use library::LibrarySource;
 
 /// Folder of the project's node.
@@ -202,6 +203,10 @@ fn project_name<'a>(folder: &'a Path, template: &ProjectTemplate) -> anyhow::Res
     let added = template.dependencies.lines().filter_map(|line| line.split(' ').next());
     if RESERVED.split(' ').chain(added).any(|word| crate_name(word) == crate_name(name)) {
         bail!("{name:?} has a meaning of its own in a cargo project: use another name");
+    }
+
+    if os::is_device_name(name) {
+        bail!("{name:?} is the name of a device on this system: use another name");
     }
     Ok(name)
 }

@@ -134,9 +134,10 @@ pub(crate) async fn puts(
 
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
 async fn memory(cluster: &KvTestbed, scale: usize) -> anyhow::Result<Measure> {
-    let count = (3 * ENTITIES / scale).max(300);
+    // Meanwhile the allocators return the memory of the start, which can outweigh some hundred entities.
+    let count = (3 * ENTITIES / scale).max(ENTITIES);
     // Requests to a few entities come first, so that one-time costs are not counted.
-    hot(cluster.client(), Work::Read, 64, count / 3, 64).await?;
+    hot(cluster.client(), Work::Read, 64, (ENTITIES / scale).max(100), 64).await?;
 
     let before = cluster.resident_bytes(|_| true)?;
     hot(cluster.client(), Work::Read, 64, count, count).await?;

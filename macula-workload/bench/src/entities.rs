@@ -134,8 +134,9 @@ pub(crate) async fn puts(
 
 #[expect(clippy::cast_precision_loss, reason = "counts far below 2^52")]
 async fn memory(cluster: &KvTestbed, scale: usize) -> anyhow::Result<Measure> {
-    // Meanwhile the allocators return the memory of the start, which can outweigh some hundred entities.
+    // Resident memory can fall by 1 MB at any time, which would hide the growth from a few hundred entities.
     let count = (3 * ENTITIES / scale).max(ENTITIES);
+
     // Requests to a few entities come first, so that one-time costs are not counted.
     hot(cluster.client(), Work::Read, 64, (ENTITIES / scale).max(100), 64).await?;
 
